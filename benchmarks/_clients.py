@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from meshd.cli.local_room import Node
+from meshd.cli.local_room import LocalNode
 
 _EVENT = b'data: {"tokens"'
 _PATIENCE_S = 240.0
@@ -46,7 +46,7 @@ def random_ids(seed: object, count: int, vocab_size: int) -> list[int]:
     return [rng.randrange(100, vocab_size) for _ in range(count)]
 
 
-async def ask(node: Node, *, came: list[float] | None = None, **body: Any) -> Streamed:
+async def ask(node: LocalNode, *, came: list[float] | None = None, **body: Any) -> Streamed:
     """One streamed answer. ``came`` gets the time of each event with tokens at once, for who cannot wait for the end."""
     answer, pieces = Streamed(time.perf_counter()), list[tuple[float, bytes]]()
     with trio.fail_after(_PATIENCE_S):
@@ -63,7 +63,7 @@ async def ask(node: Node, *, came: list[float] | None = None, **body: Any) -> St
     return answer
 
 
-async def connect(node: Node, **body: Any) -> trio.SocketStream:
+async def connect(node: LocalNode, **body: Any) -> trio.SocketStream:
     """A connection on which a streamed answer was asked for."""
     host, _, port = node.http.rpartition(":")
     stream = await trio.open_tcp_stream(host.strip("[]"), int(port))
@@ -73,7 +73,7 @@ async def connect(node: Node, **body: Any) -> trio.SocketStream:
     return stream
 
 
-async def together(node: Node, bodies: Sequence[dict[str, Any]]) -> list[Streamed]:
+async def together(node: LocalNode, bodies: Sequence[dict[str, Any]]) -> list[Streamed]:
     """All of them at once; answers in the same order."""
     answers: dict[int, Streamed] = {}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from meshd.chain.attempts import pack_ids
+from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Choice, Run, Sampling
 from meshd.inference.worker.client import WorkerEngine
 from meshd.vocabulary import SessionId

@@ -15,7 +15,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # before torch
 
 from benchmarks import Recorder
 from benchmarks._smollm2_gguf import smollm2_gguf
-from meshd.admission.expected import RecordedModel
+from meshd.admission.qspec import RecordedModel
 from meshd.config import default_state_dir
 from meshd.inference.llama_engine import stage as llama
 from meshd.inference.worker.stage import Stage
@@ -100,10 +100,10 @@ def _broken(
             _row(out, f"{what}{fault}", [StageEngine(stage, spec, layers, fault=fault)] * PROBES, expected, layers)
 
 
-def _llama_stage(folder: Path) -> llama.Stage:
+def _llama_stage(folder: Path) -> llama.LlamaStage:
     """All layers, each a slice of its own: whatever part is run, no other layer is computed."""
     whole = read_manifest(folder).spec.whole
-    return llama.Stage(folder, whole, threads=1, kv_bytes=256 * MB, cuts=range(1, whole.end))
+    return llama.LlamaStage(folder, whole, threads=1, kv_bytes=256 * MB, cuts=range(1, whole.end))
 
 
 def _places(fault: str, layers: LayerRange) -> Iterator[int]:

@@ -15,7 +15,7 @@ import trio
 
 from benchmarks import Recorder, quantiles
 from benchmarks._clients import Streamed, ask
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 
 SECONDS = float(os.environ.get("CONNECTIONS_S", "120"))
 IDLE, SLOW, STREAMS, TOKENS = 5000, 500, 20, 16
@@ -28,7 +28,7 @@ SLOW_HEAD = b"POST /chain HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: applicati
 class _Crowd:
     """Clients that are only in the way."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: LocalNode) -> None:
         host, _, port = node.http.rpartition(":")
         self._host, self._port = host, int(port)
         self.open = self.dropped = 0
@@ -75,7 +75,7 @@ async def _drip(stream: trio.SocketStream) -> None:
 class _Streams:
     """Clients that matter."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: LocalNode) -> None:
         self._node = node
         self.firsts: list[float] = []
         self.failures: list[str] = []
@@ -110,7 +110,7 @@ def run() -> None:
         trio.run(_measure, recorder, room.nodes["n1"])
 
 
-async def _measure(recorder: Recorder, node: Node) -> None:
+async def _measure(recorder: Recorder, node: LocalNode) -> None:
     quiet, crowded, crowd = _Streams(node), _Streams(node), _Crowd(node)
     await _Streams(node).run(WARM_S)
     await quiet.run(SECONDS)

@@ -18,7 +18,7 @@ import trio
 
 from benchmarks import Recorder
 from benchmarks._clients import ask, connect, random_ids
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.cli.models import ensure
 from meshd.client import Client
 from meshd.vocabulary import ModelSpec
@@ -44,7 +44,7 @@ def run() -> None:
         trio.run(_equal, recorder, room.nodes["n1"], spec)
 
 
-async def _equal(recorder: Recorder, node: Node, spec: ModelSpec) -> None:
+async def _equal(recorder: Recorder, node: LocalNode, spec: ModelSpec) -> None:
     bodies = [_body(spec, number) for number in range(REQUESTS)]
     solo = [(await ask(node, **body)).tokens for body in bodies]
     different = 0
@@ -91,7 +91,7 @@ async def _vanish(recorder: Recorder, room: LocalRoom, spec: ModelSpec) -> None:
     )
 
 
-async def _wave(node: Node, spec: ModelSpec, wave: int) -> None:
+async def _wave(node: LocalNode, spec: ModelSpec, wave: int) -> None:
     """Clients that come at once and leave one after the other without reading to the end."""
 
     async def one(number: int) -> None:
@@ -119,7 +119,7 @@ async def _until_idle(room: LocalRoom) -> float:
         await trio.sleep(0.02)
 
 
-def _status(node: Node) -> Mapping[str, Any]:
+def _status(node: LocalNode) -> Mapping[str, Any]:
     with Client(node.url) as client:
         answer: Mapping[str, Any] = client.get("/status")
         return answer

@@ -23,7 +23,7 @@ from pathlib import Path
 from benchmarks import Recorder, quantiles
 from meshd.cli.chaos.box import Loopback
 from meshd.cli.chaos.clients import Clients
-from meshd.cli.chaos.verdict import Asked
+from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.models import ensure
 
@@ -38,7 +38,7 @@ class Bench:
 
     def __init__(self, room: LocalRoom, clients: int) -> None:
         self.room = room
-        self.answers: list[Asked] = []
+        self.answers: list[ObservedRequest] = []
         self.took: dict[str, list[float]] = {"drain": [], "leave": [], "start": []}
         self._spans: list[tuple[str, float, float]] = []
         self._began = began = time.monotonic()

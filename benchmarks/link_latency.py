@@ -20,11 +20,10 @@ from benchmarks import Recorder, quantiles
 from meshd.errors import LinkLost, StreamCancelled
 from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.identity.node_key import NodeKey
-from meshd.links import tls
+from meshd.links import handshake
+from meshd.links.interface import Message
+from meshd.links.link import PeerLink, PeerStream
 from meshd.links.multiplex import Multiplexer
-from meshd.links.peer_link import PeerLink
-from meshd.links.peer_stream import PeerStream
-from meshd.links.wire import Message
 from meshd.vocabulary import NodeId
 
 SIZES = {"1KB": (1 << 10, 2000), "1MB": (1 << 20, 100)}
@@ -64,8 +63,8 @@ async def _stream(wire: str, sock: socket.socket, *, dialler: bool) -> trio.abc.
     transport = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
     if wire != "tls":
         return transport
-    stream = tls.LinkTls(NodeKey.generate(), RING).wrap(transport, dialler=dialler)
-    await tls.prove(stream)
+    stream = handshake.LinkTls(NodeKey.generate(), RING).wrap(transport, dialler=dialler)
+    await handshake.prove(stream)
     return stream
 
 

@@ -15,7 +15,7 @@ import trio
 
 from benchmarks import Recorder, quantiles
 from benchmarks._clients import Streamed, ask, random_ids
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.cli.models import ensure
 from meshd.vocabulary import ModelSpec
 
@@ -36,7 +36,7 @@ def run() -> None:
         trio.run(_measure, recorder, node, spec)
 
 
-async def _measure(recorder: Recorder, node: Node, spec: ModelSpec) -> None:
+async def _measure(recorder: Recorder, node: LocalNode, spec: ModelSpec) -> None:
     await ask(node, **_body(spec, "warm", PROMPT_TOKENS, 8))
     alone = await ask(node, **_body(spec, "alone", LONG_PROMPT_TOKENS, 1))
     times: list[list[float]] = [[] for _ in range(OTHERS)]
@@ -68,7 +68,7 @@ def _body(spec: ModelSpec, seed: object, prompt: int, tokens: int) -> dict[str, 
     return {"tokens": random_ids(seed, prompt, spec.vocab_size), "max_tokens": tokens, "drafts": False}
 
 
-async def _watch(node: Node, body: dict[str, Any], times: list[float]) -> None:
+async def _watch(node: LocalNode, body: dict[str, Any], times: list[float]) -> None:
     """Decode until cancelled; whoever meets an end token says something else next."""
     for turn in itertools.count():
         more = {**body, "tokens": [*body["tokens"][turn:], *body["tokens"][:turn]]}

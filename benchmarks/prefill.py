@@ -18,9 +18,9 @@ import trio
 
 from benchmarks import Recorder
 from benchmarks._clients import random_ids
-from meshd.chain.attempts import pack_ids
+from meshd.chain.steps import pack_ids
+from meshd.cli.common import state_dir
 from meshd.cli.models import ensure
-from meshd.cli.room import state_dir
 from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Run, Sampling
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions

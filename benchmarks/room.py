@@ -24,9 +24,9 @@ from benchmarks._room_plot import plot
 from benchmarks._smollm2_gguf import CHECKPOINT, smollm2_gguf
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.box import boxed
-from meshd.cli.chaos.experiment import Experiment, Load, Report, trace
+from meshd.cli.chaos.experiment import Experiment, Report, Workload, trace
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.chaos.schedule import Plan, Strike
+from meshd.cli.chaos.schedule import FaultPlan, Strike
 from meshd.cli.models import ensure
 from meshd.vocabulary import LayerRange
 
@@ -47,7 +47,7 @@ class Run:
     model: str
     places: Mapping[str, LayerRange | None]
     seconds: float
-    load: Load
+    load: Workload
     outage_every_s: float | None
     flags: tuple[str, ...] = ()
     settle_s: float = 6.0
@@ -69,8 +69,8 @@ def halves(num_layers: int, nodes: int) -> dict[str, LayerRange | None]:
 
 def runs() -> dict[str, Run]:
     calm_s, after_s = (float(os.environ.get(f"ROOM_{name}_S", default)) for name, default in _CALM)
-    load = Load(PROMPTS, calm_s=calm_s, after_s=after_s)
-    small = Load(PROMPTS, max_tokens=32, clients=3, calm_s=calm_s, after_s=after_s, patience_s=240.0)
+    load = Workload(PROMPTS, calm_s=calm_s, after_s=after_s)
+    small = Workload(PROMPTS, max_tokens=32, clients=3, calm_s=calm_s, after_s=after_s, patience_s=240.0)
     hashed, ten = "hash:30,step_ms=60,layer_mb=1", thirds(30, 10)
     small_flags = ("--threads", "1", "--capacity-mb", "1500")
     return {
@@ -102,7 +102,7 @@ def run_one(name: str, one: Run, seconds: float) -> None:
     """One room, from its start to its rows."""
     record, seed = Recorder("room"), int(os.environ.get("ROOM_SEED", "1"))
     store = smollm2_gguf(QUANTISATION).path.parent if one.model == GGUF else ensure(one.model)[1]
-    plan = Plan(seconds, settle_s=one.settle_s, outage_every_s=one.outage_every_s)
+    plan = FaultPlan(seconds, settle_s=one.settle_s, outage_every_s=one.outage_every_s)
     with boxed(one.model, one.places, *one.flags, store=store) as box:
         began = time.monotonic()
         experiment = Experiment(box, one.places, plan, one.load, seed=seed, heard=lambda *what: _tell(began, *what))

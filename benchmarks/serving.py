@@ -22,7 +22,7 @@ import trio
 from benchmarks import Recorder
 from benchmarks._clients import random_ids, rate, together
 from benchmarks.hop_cost import new_mesh_key
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.cli.models import ensure
 from meshd.vocabulary import ModelSpec
 
@@ -50,7 +50,7 @@ def run() -> None:
         _two_stages(recorder, *nodes, spec)
 
 
-def _start(room: LocalRoom, *ranges: str) -> Node:
+def _start(room: LocalRoom, *ranges: str) -> LocalNode:
     """The room's entry, once everybody is ready."""
     for number, layers in enumerate(ranges):
         room.add(f"n{number + 1}", "--layers", layers, "--prefix-cache-mb", "0")
@@ -58,7 +58,7 @@ def _start(room: LocalRoom, *ranges: str) -> Node:
     return next(iter(room.nodes.values()))
 
 
-def _one_process(recorder: Recorder, node: Node, spec: ModelSpec, threads: str) -> None:
+def _one_process(recorder: Recorder, node: LocalNode, spec: ModelSpec, threads: str) -> None:
     chosen = trio.run(_chosen, node, spec, max(CLIENTS))
     rates: dict[int, list[float]] = {clients: [] for clients in CLIENTS}
     for _ in range(ROUNDS):
@@ -76,7 +76,7 @@ def _one_process(recorder: Recorder, node: Node, spec: ModelSpec, threads: str) 
         )
 
 
-def _two_stages(recorder: Recorder, one: Node, two: Node, spec: ModelSpec) -> None:
+def _two_stages(recorder: Recorder, one: LocalNode, two: LocalNode, spec: ModelSpec) -> None:
     chosen = trio.run(_chosen, one, spec, 8)
     ratios, rates, halves = [], [], []
     for number in range(-1, ROUNDS):
@@ -97,7 +97,7 @@ def _two_stages(recorder: Recorder, one: Node, two: Node, spec: ModelSpec) -> No
     )
 
 
-async def _chosen(node: Node, spec: ModelSpec, count: int) -> list[Client]:
+async def _chosen(node: LocalNode, spec: ModelSpec, count: int) -> list[Client]:
     """Requests with what each is told in a first round; none of them meets an end token."""
     bodies: list[dict[str, Any]] = [
         {"tokens": random_ids(number, PROMPT_TOKENS, spec.vocab_size), "max_tokens": TOKENS, "drafts": False}
@@ -110,7 +110,7 @@ async def _chosen(node: Node, spec: ModelSpec, count: int) -> list[Client]:
     return clients[:count]
 
 
-async def _tokens_per_s(node: Node, clients: Sequence[Client]) -> float:
+async def _tokens_per_s(node: LocalNode, clients: Sequence[Client]) -> float:
     answers = await together(node, [body for body, _ in clients])
     for number, (answer, (_, told)) in enumerate(zip(answers, clients, strict=True)):
         if answer.tokens != told:

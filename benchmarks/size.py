@@ -23,7 +23,7 @@ import trio
 
 from benchmarks import Recorder
 from benchmarks._clients import random_ids
-from meshd.chain.attempts import pack_ids
+from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Run
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.checkpoint import TensorPlan, write_safetensors

@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks import Recorder, quantiles
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.cli.models import ensure
 from meshd.inference.engines import ENGINES
 from meshd.vocabulary import MB, LayerRange
@@ -66,7 +66,7 @@ def ready(model: str, layers: LayerRange, store: Path | None) -> tuple[float, di
         return said[0] - began, memory(node)
 
 
-def memory(node: Node) -> dict[str, int]:
+def memory(node: LocalNode) -> dict[str, int]:
     assert node.process is not None
     daemon = psutil.Process(node.process.pid)
     worker = next(

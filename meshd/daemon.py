@@ -19,64 +19,57 @@ from typing import Any, Final
 import trio
 
 from meshd import __version__
-from meshd.api import http
+from meshd.admission import service
+from meshd.admission.service import AdmissionService
+from meshd.api import forward, server
+from meshd.api.answer import answer_fields
 from meshd.api.app import App
-from meshd.api.node import Node, NodeFacts
-from meshd.api.report import answer_fields
+from meshd.api.node import ApiNode, NodeFacts
 from meshd.chain.request import Finished, Started
 from meshd.chain.service import ChainService
 from meshd.config import Config, load
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, Roster
+from meshd.election.service import HOLD
 from meshd.errors import MeshdError, WrongPeer
 from meshd.eventlog import EventLog, takes
 from meshd.gossip.addresses import advertised, advertised_http, interfaces
-from meshd.gossip.discovery import survey
-from meshd.gossip.node import STREAM_KINDS, GossipOptions, GossipService
+from meshd.gossip.mdns import survey
+from meshd.gossip.service import STREAM_KINDS, GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.identity import mesh_key, node_key
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing
-from meshd.identity.node_key import Identity
+from meshd.identity.node_key import Identity, Signer, verify_untrusted
 from meshd.identity.sealed import Opener, Sealer
-from meshd.identity.signing import Signer, verify_untrusted
 from meshd.identity.state_folder import StateFolder
 from meshd.inference.engine import Engine
-from meshd.inference.keeper import StageKeeper
+from meshd.inference.supervisor import EngineSupervisor
+from meshd.links.handshake import LinkTls
+from meshd.links.interface import Message, Stream
 from meshd.links.pool import LinkPool
-from meshd.links.tls import LinkTls
-from meshd.links.wire import Message, Stream
 from meshd.metrics.collector import RoomCollector, Sources
 from meshd.metrics.instruments import Instruments
 from meshd.metrics.measured import MeasuredChain, MeasuredEngine
 from meshd.models.store import ModelStore
-from meshd.node import admitting, electing, model, pass_on, share_wire
-from meshd.node.access import guards_of
-from meshd.node.admitting import Admitting
-from meshd.node.advertising import Self, advert_of
-from meshd.node.announcing import Announcer
-from meshd.node.bar_watch import watch_bars
-from meshd.node.claim_watch import ClaimWatch
+from meshd.node import model
+from meshd.node.advert import Announcer, Self, advert_of, state_of, with_work
+from meshd.node.alarms import GapWatch, OverclaimWatch
 from meshd.node.clones import CloneWatch, keeps_identity_untrusted
-from meshd.node.draining import Draining
-from meshd.node.fetcher import Fetcher
-from meshd.node.gap_watch import GapWatch
-from meshd.node.hello import WIRE, addresses_untrusted, hello_of
+from meshd.node.health import Draining, HealthSampler
 from meshd.node.join_check import JoinCheck
-from meshd.node.key_watch import watch_key
-from meshd.node.next_links import keep_links
-from meshd.node.notify import Notifier
+from meshd.node.links import WIRE, addresses_untrusted, hello_of, keep_links, watch_bars, watch_key
+from meshd.node.listen import Sockets, bound, guards_of
+from meshd.node.load_stage import StageLoader, Weights
 from meshd.node.placement import Placement, on_processor
-from meshd.node.route_memory import remember_routes
-from meshd.node.serving import Serving
-from meshd.node.share_server import ModelShare
-from meshd.node.sockets import Sockets, bound
+from meshd.node.serving import ServedModel
 from meshd.node.spot_checked import SpotChecked
-from meshd.node.stage_loader import StageLoader
-from meshd.node.status import state_of, with_work
+from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
-from meshd.node.weights import Weights
-from meshd.roster import Roster
 from meshd.routing.bandit import BanditPlanner
+from meshd.routing.memory import remember_routes
+from meshd.sharing import messages
+from meshd.sharing.fetch import Fetcher
+from meshd.sharing.server import ShareServer
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId
 
 DRAIN_S: Final = 10.0
@@ -178,14 +171,14 @@ class Daemon:
         self.barred = BlockList(config.state / BLOCKED)
         self.links = self._make_links()
         self.store = ModelStore.under(config.state)
-        self.share = ModelShare(self.store, lambda: self.serving.served)
+        self.share = ShareServer(self.store, lambda: self.serving.served)
         self.fetcher = Fetcher(
             self.store,
             self.links,
             directory=self.directory,
             on_event=lambda name, fields: self.log.emit(name, **fields),
         )
-        self.admitting = Admitting(
+        self.admitting = AdmissionService(
             identity.node_id,
             self.store,
             self.links,
@@ -199,7 +192,7 @@ class Daemon:
         )
         self.roster = Roster(identity.node_id, self.admitting.verdict, self.barred.current)
         self.log.label = lambda: self.directory().label(identity.node_id) if self.directory().me else config.name
-        self.claims = ClaimWatch(self.roster, self.log)
+        self.claims = OverclaimWatch(self.roster, self.log)
         self.gaps = GapWatch(self.log)
         self.clones = CloneWatch(self.log)
         self.join_check = JoinCheck(
@@ -218,8 +211,8 @@ class Daemon:
             weights=Weights(self.fetcher, None if config.offline else self._pull),
             directory=self.directory,
         )
-        self.keeper = StageKeeper(self.admitting.proving(loader), self.changed)
-        self.serving = Serving(
+        self.keeper = EngineSupervisor(self.admitting.proving(loader), self.changed)
+        self.serving = ServedModel(
             config,
             identity,
             on_processor(config),
@@ -248,7 +241,7 @@ class Daemon:
         )
         self.app = App(self._node(), guards_of(config, ring))
         self.instruments.registry.register(RoomCollector(self._sources()))
-        self.server = http.HttpServer(self.app, sockets.web)
+        self.server = server.HttpServer(self.app, sockets.web)
 
     # --- parts that need more than a line -----------------------------------------------------------------------------
 
@@ -285,13 +278,13 @@ class Daemon:
             on_change=self._on_members,
             on_event=self._on_membership,
             on_addresses=self._on_addresses,
-            fill_health=self._on_health,
+            sampler=lambda: HealthSampler(self.gossip.set_health, self._on_health).run(),
             on_packet=self.links.heard,
             keeps_to_another=self.links.keeps_to_another,
         )
 
-    def _node(self) -> Node:
-        return Node(
+    def _node(self) -> ApiNode:
+        return ApiNode(
             chain=MeasuredChain(SpotChecked(self.chain, self.admitting.consider), self.instruments, self._on_answer),
             directory=self.directory,
             facts=self._facts,
@@ -303,7 +296,7 @@ class Daemon:
             registry=self.instruments.registry,
             drain=self._drain,
             resume=self._resume,
-            pass_on=pass_on.Passer(self.links, self.directory),
+            pass_on=forward.RequestForwarder(self.links, self.directory),
             deaf=lambda: self.chain.deaf,
             sticky=self.config.kv == "sticky",
         )
@@ -407,14 +400,14 @@ class Daemon:
         try:
             if message.kind in STREAM_KINDS:
                 await self.gossip.serve(peer, message, stream)
-            elif message.kind == electing.HOLD and self.serving.electing is not None:
+            elif message.kind == HOLD and self.serving.electing is not None:
                 await self.serving.electing.serve_hold(peer, message, stream)
-            elif message.kind.startswith(admitting.PREFIX):
+            elif message.kind.startswith(service.PREFIX):
                 await self.admitting.serve(peer, message, stream)
-            elif message.kind.startswith(share_wire.PREFIX):
+            elif message.kind.startswith(messages.PREFIX):
                 await self.share.serve(peer, message, stream)
-            elif message.kind == pass_on.KIND:
-                await pass_on.take_over(self.app, peer, message, stream)
+            elif message.kind == forward.KIND:
+                await forward.take_over(self.app, peer, message, stream)
             else:
                 await self.chain.handle(peer, message, stream)
         except MeshdError as error:

@@ -16,26 +16,20 @@ PACKAGE = ROOT / "meshd"
 
 # Modules that neither read a clock, nor open a socket, nor start a thread: time and randomness are arguments.
 PURE = [
-    "meshd.vocabulary",
-    "meshd.dtypes",
-    "meshd.errors",
-    "meshd.directory",
-    "meshd.roster",
-    *("meshd.links." + m for m in ("frame", "flow", "assemble", "multiplex", "wire", "fields", "fault")),
-    *(
-        "meshd.gossip." + m
-        for m in ("member", "wire", "suspicion", "membership", "detector", "rumours", "health_wire", "core")
-    ),
-    *("meshd.routing." + m for m in ("candidates", "prior", "stats", "policy", "penalties", "bandit", "planner")),
-    *("meshd.election." + m for m in ("capacity", "coverage", "elect", "claims", "holds", "rebalance", "plan")),
-    *("meshd.admission." + m for m in ("book", "qspec")),
-    *("meshd.doctor." + m for m in ("finding", "layers", "nodes", "network", "diagnosis")),
-    *(
-        "meshd.chain." + m
-        for m in ("messages", "codec", "plan", "session", "detours", "evidence", "hop", "recovery", "request")
-    ),
-    *("meshd.client." + m for m in ("entries", "answer", "talk")),
-    *("meshd.inference." + m for m in ("scheduler", "engine", "text.text", "text.detokenize")),
+    f"meshd.{package}{module}"
+    for package, names in {
+        "": "vocabulary dtypes errors directory",
+        "links.": "frame multiplex interface fields fault",
+        "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core",
+        "routing.": "candidates stats policy bandit planner",
+        "election.": "capacity assign claims rebalance elector plan",
+        "admission.": "book messages qspec",
+        "doctor.": "finding layers nodes network diagnosis",
+        "chain.": "messages session steps timing hop hops recovery request",
+        "client.": "entries answer",
+        "inference.": "scheduler engine text.text text.detokenize",
+    }.items()
+    for module in names.split()
 ]
 IO = ["socket", "ssl", "threading", "subprocess", "trio", "asyncio", "time", "random", "torch", "numpy", "httpx", "h11"]
 # random.Random as a type of an argument and time's constants are harmless, but a pure module needs neither at run time.
@@ -69,8 +63,12 @@ ALLOWED = {
     "api": {"links", "chain", "inference", "routing", "models", "eventlog", "doctor"} | SEAMS,
     "doctor": set(),
     "metrics": {"api", "chain", "inference"},
+    "sharing": {"links", "models"} | SEAMS,
     "fleet": set(),
 }
+# The shell of a package does its I/O, and may also import these.
+SHELLS = {"service", "memory"}
+FOR_SHELLS = {"links", "identity", "inference", "models", "sharing", "routing", "eventlog"}
 
 
 def modules() -> Iterator[tuple[str, Path]]:
@@ -112,11 +110,12 @@ def test_packages_meet_only_at_the_seams() -> None:
         package = name.split(".")[1] if "." in name else ""
         if package not in ALLOWED:
             continue
+        allowed = ALLOWED[package] | (FOR_SHELLS if path.stem in SHELLS else set())
         for target in imports(path):
             if not target.startswith("meshd."):
                 continue
             other = target.split(".")[1]
-            if other not in ALLOWED[package] | {package, "vocabulary", "errors", "user_text", "dtypes", "device"}:
+            if other not in allowed | {package, "vocabulary", "errors", "user_text", "dtypes", "device"}:
                 wrong.append(f"{name} imports {target}")
     assert not wrong, "\n".join(wrong)
 
@@ -160,14 +159,14 @@ def test_a_circle_is_found_with_its_way() -> None:
     assert circle_in({"a": {"b", "c"}, "b": {"c"}, "c": set()}) == []
 
 
-def test_only_the_worker_sees_torch_and_only_discovery_sees_zeroconf() -> None:
+def test_only_the_worker_sees_torch_and_only_mdns_sees_zeroconf() -> None:
     wrong = []
     for name, path in modules():
         for target in imports(path):
             top = target.split(".")[0]
             if top in ("torch", "transformers") and not name.startswith("meshd.inference.torch_engine."):
                 wrong.append(f"{name} imports {target}")
-            if top == "zeroconf" and name != "meshd.gossip.discovery":
+            if top == "zeroconf" and name != "meshd.gossip.mdns":
                 wrong.append(f"{name} imports {target}")
             if top in ("typer", "rich", "click") and not name.startswith("meshd.cli."):
                 wrong.append(f"{name} imports {target}")
@@ -195,6 +194,15 @@ def _typing_only(path: Path, target: str) -> bool:
         text = path.read_text(encoding="utf-8")
         return text.count("random.") == text.count("random.Random")
     return False
+
+
+def test_no_public_class_name_is_defined_twice() -> None:
+    places: dict[str, list[str]] = {}
+    for name, path in modules():
+        for node in nodes(path):
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                places.setdefault(node.name, []).append(name)
+    assert {name: found for name, found in places.items() if len(found) > 1} == {}
 
 
 def test_the_daemon_stays_small() -> None:

@@ -24,7 +24,7 @@ from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import MeshKey
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
-from meshd.node.access import guards_of
+from meshd.node.listen import guards_of
 from tests.models.checkpoints import write_model
 
 SAVED: dict[str, Callable[[str], bytes]] = {

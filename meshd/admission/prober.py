@@ -15,13 +15,12 @@ from typing import Any, Final
 import trio
 
 from meshd.admission.book import Subject, VerdictBook, subject_of
-from meshd.admission.expected import Case, Expected
-from meshd.admission.probe_wire import ProbeAnswer, ProbeRequest, answer_untrusted, request_message
-from meshd.admission.qspec import Answer, Judgement, judge, sitting_s
+from meshd.admission.messages import ProbeAnswer, ProbeRequest, answer_untrusted, request_message
+from meshd.admission.qspec import Case, Expected, Judgement, PromptOutcome, judge, sitting_s
 from meshd.directory import Directory, Member
 from meshd.dtypes import wire_dtype
 from meshd.errors import BadFrame, BadTensor, MeshdError
-from meshd.links.wire import Links, Message
+from meshd.links.interface import Links, Message
 from meshd.vocabulary import NodeId, NodeStatus
 
 _log = logging.getLogger(__name__)
@@ -31,7 +30,7 @@ ANSWER_S: Final = 4.0
 
 _RETRY_S: Final = 1.0
 
-Expectations = Callable[[str], Awaitable[Expected]]
+ExpectationSource = Callable[[str], Awaitable[Expected]]
 """What is expected of stages of the model with a digest. Raises MeshdError saying why there is nothing."""
 
 OnEvent = Callable[[str, Mapping[str, Any]], None]
@@ -47,7 +46,7 @@ class Prober:
         *,
         directory: Callable[[], Directory],
         digest: Callable[[], str],
-        expectations: Expectations,
+        expectations: ExpectationSource,
         rng: Random,
         on_verdict: Callable[[], None],
         on_event: OnEvent,
@@ -211,7 +210,8 @@ def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: st
         return Judgement(False, "no greedy ids at the model's end")
     greedy = answer.greedy or ((),) * len(asked)
     papers = [
-        Answer(case.prompt, got, case.want, ids) for case, got, ids in zip(asked, answer.rows, greedy, strict=True)
+        PromptOutcome(case.prompt, got, case.want, ids)
+        for case, got, ids in zip(asked, answer.rows, greedy, strict=True)
     ]
     return judge(
         papers,

@@ -21,14 +21,19 @@ precision and are not measured. A quantised model has a gate of its own for each
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import struct
+import sys
+from array import array
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from statistics import median, median_low
-from typing import Final
+from typing import Final, Protocol
 
-from meshd.admission.rows import all_finite, decode_untrusted, relative_error, relative_errors
-from meshd.dtypes import DTYPES
+from meshd.dtypes import DTYPES, WIRE_BYTES
+from meshd.errors import BadTensor
+from meshd.inference.engine import Sampling
+from meshd.inference.hash_engine import ROW_BYTES, VOCABULARY, HashStage
 from meshd.vocabulary import LayerRange
 
 COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
@@ -80,7 +85,7 @@ class ProbeStep:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class PromptOutcome:
     """One prompt's outcome. ``got``: the four rows as they came, ``want``: as recorded (fp32; digests for `EXACT`).
 
     ``greedy``: the ids after the four positions, where the probed range ends the model.
@@ -119,7 +124,7 @@ def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PR
 
 
 def judge(
-    answers: Sequence[Answer], *, hidden_size: int, dtype: str, wire_dtype: str, gate: float | None = None
+    answers: Sequence[PromptOutcome], *, hidden_size: int, dtype: str, wire_dtype: str, gate: float | None = None
 ) -> Judgement:
     """Whether these answers come from honest arithmetic. ``gate`` is the tolerance, by default that of ``dtype``. Rows arrive
     in ``wire_dtype``.
@@ -149,7 +154,7 @@ def judge(
     return Judgement(not wrong_id, wrong_id, middle)
 
 
-def _wrong_id(answer: Answer) -> str:
+def _wrong_id(answer: PromptOutcome) -> str:
     """What is wrong with the greedy ids, where there are any and the margin leaves no doubt."""
     prompt, first = answer.prompt, len(answer.prompt.ids) - COMPARED
     for i, got in enumerate(answer.greedy):
@@ -174,3 +179,182 @@ def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtyp
     left, right = (decode_untrusted(rows, n, hidden_size, wire_dtype) for rows in (a, b))
     # Both may be off by the tolerance, in opposite directions.
     return relative_error(left, right) <= 2 * DTYPES.get(dtype, DTYPES["bf16"]).tolerance
+
+
+# --- rows -------------------------------------------------------------------------------------------------------------
+# Residual rows as bytes and as numbers, without numpy: the daemon has none, and a probe is small.
+#
+# ``fp32`` is what the qspec holds; ``bf16`` and ``fp16`` are what stages send. Little-endian, row-major. Whole buffers go
+# through C loops (`array`, `struct`, one long integer), never one value at a time in Python: four prompts of sixteen rows of
+# 4,096 values take milliseconds. Errors: BadTensor for sizes that do not match, values that the dtype cannot hold.
+
+
+def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array[float]:
+    """``n * hidden_size`` values. They may be anything a float can be; see `all_finite`."""
+    values = n * hidden_size
+    size = WIRE_BYTES.get(dtype)
+    if size is None:
+        raise BadTensor(f"residuals of dtype {dtype!r} cannot be compared")
+    if len(body) != values * size:
+        raise BadTensor(f"{len(body)} bytes are not {n} rows of {hidden_size} {dtype} values")
+    if dtype == "fp16":
+        return array("f", struct.unpack(f"<{values}e", body))
+    if dtype == "bf16":
+        wide = bytearray(4 * values)
+        wide[2::4], wide[3::4] = body[0::2], body[1::2]
+        body = bytes(wide)
+    return _floats(body)
+
+
+def encode(values: bytes, dtype: str) -> bytes:
+    """fp32 rows in a stage's dtype, rounded to nearest."""
+    if len(values) % 4 or dtype not in WIRE_BYTES:
+        raise BadTensor(f"{len(values)} bytes of fp32 cannot become {dtype}")
+    if dtype == "bf16":
+        return _to_bf16(values)
+    if dtype == "fp16":
+        floats = _floats(values)
+        try:
+            return struct.pack(f"<{len(floats)}e", *floats)
+        except (OverflowError, ValueError):
+            raise BadTensor("a residual that fp16 cannot hold") from None
+    return values
+
+
+def all_finite(values: array[float]) -> bool:
+    """False when any value is an infinity or not a number."""
+    return all(map(math.isfinite, values))
+
+
+def relative_error(got: array[float], want: array[float]) -> float:
+    """|got - want| / |want|; infinite where nothing or something not finite was wanted or got."""
+    norm = math.hypot(*want)
+    error = math.dist(got, want) if len(got) == len(want) else math.inf
+    return error / norm if norm > 0.0 and math.isfinite(error) and math.isfinite(norm) else math.inf
+
+
+def relative_errors(got: array[float], want: array[float], n: int) -> list[float]:
+    """`relative_error` of each of ``n`` rows."""
+    width = len(want) // n
+    return [relative_error(got[at : at + width], want[at : at + width]) for at in range(0, n * width, width)]
+
+
+def _to_bf16(values: bytes) -> bytes:
+    """Half of the dropped part is added to every value at once, as one long integer: a carry never leaves a finite value."""
+    halves = int.from_bytes(b"\x00\x80\x00\x00" * (len(values) // 4), "little")
+    rounded = (int.from_bytes(values, "little") + halves).to_bytes(len(values) + 1, "little")[: len(values)]
+    short = bytearray(len(values) // 2)
+    short[0::2], short[1::2] = rounded[2::4], rounded[3::4]
+    return bytes(short)
+
+
+def _floats(body: bytes) -> array[float]:
+    floats = array("f")
+    floats.frombytes(body)
+    if sys.byteorder == "big":
+        floats.byteswap()
+    return floats
+
+
+# --- what a stage is compared with ------------------------------------------------------------------------------------
+# What an honest stage answers to a probe: from a recorded qspec, or computed where the model is the rehearsal model.
+#
+# Owns the making of `Case`: the rows that go in, in the stage's own dtype, and the rows that must come out. Is handed a qspec's
+# content and knows neither its file nor the store. Blocking, for milliseconds: call it in a thread.
+
+_HASH_MARGIN: Final = 8.0  # a digest's head leaves no doubt
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One prompt for one range: ``rows`` go in, ``want`` are the last four rows that must come out."""
+
+    prompt: GoldenPrompt
+    rows: bytes
+    want: bytes
+    gate: float | None = None  # how far from them; None: as the dtype allows
+
+
+class Expected(Protocol):
+    """What is expected of stages of one model."""
+
+    @property
+    def hidden_size(self) -> int: ...
+
+    @property
+    def num_layers(self) -> int: ...
+
+    def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
+        """Cases chosen afresh, the first of them to warm up with. Raises BadTensor for a dtype that cannot be probed,
+        ModelRefused for a qspec that cannot be read."""
+        ...
+
+
+RecordedRows = Callable[[int, int, int, int], bytes]
+"""(prompt, boundary, start, end) -> fp32 rows of positions ``[start, end)`` of that prompt entering layer ``boundary``."""
+
+
+class RecordedModel:
+    """`Expected` of a model with a qspec."""
+
+    def __init__(
+        self,
+        golden: Sequence[GoldenPrompt],
+        rows: RecordedRows,
+        *,
+        hidden_size: int,
+        num_layers: int,
+        noise: Noise | None = None,
+    ) -> None:
+        self._noise = noise
+        self._golden = golden
+        self._rows = rows
+        self.hidden_size = hidden_size
+        self.num_layers = num_layers
+
+    def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
+        if dtype not in DTYPES or dtype == EXACT:
+            raise BadTensor(f"a stage of dtype {dtype!r} cannot be probed")
+        return [self._case(i, layers, DTYPES[dtype].wire) for i in choose_prompts(self._golden, rng, count + 1)]
+
+    def _case(self, index: int, layers: LayerRange, wire: str) -> Case:
+        prompt = self._golden[index]
+        n = len(prompt.ids)
+        want = self._rows(index, layers.end, n - COMPARED, n)
+        gate = self._noise.gate(layers) if self._noise else None
+        if layers.start == 0:
+            return Case(prompt, struct.pack(f"<{n}i", *prompt.ids), want, gate)
+        return Case(prompt, encode(self._rows(index, layers.start, 0, n), wire), want, gate)
+
+
+class RehearsalModel:
+    """`Expected` of the rehearsal model: whoever knows (L, seed) computes what anybody must answer."""
+
+    def __init__(self, num_layers: int, seed: int) -> None:
+        self._stage = HashStage(num_layers, seed)
+        self.hidden_size = ROW_BYTES
+        self.num_layers = num_layers
+
+    def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
+        if dtype != EXACT:
+            raise BadTensor(f"the rehearsal model has no dtype {dtype!r}")
+        return [self._case(layers, rng) for _ in range(count + 1)]
+
+    def _case(self, layers: LayerRange, rng: Random) -> Case:
+        n = rng.randint(9, 16)
+        ids = tuple(rng.randrange(VOCABULARY) for _ in range(n))
+        packed = struct.pack(f"<{n}i", *ids)
+        rows = packed if layers.start == 0 else self._through(LayerRange(0, layers.start), packed, n)
+        out = self._through(layers, rows, n)
+        last = out[-COMPARED * ROW_BYTES :]
+        argmax = (0,) * n
+        if layers.end == self.num_layers:
+            argmax = tuple(
+                self._stage.choice(out[p * ROW_BYTES : (p + 1) * ROW_BYTES], p + 1, Sampling()).argmax for p in range(n)
+            )
+        return Case(GoldenPrompt(ids, argmax, (_HASH_MARGIN,) * n), rows, last)
+
+    def _through(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
+        state = self._stage.fresh(layers)
+        self._stage.extend(state, layers, self._stage.rows_in(layers, rows, n))
+        return b"".join(state.log)

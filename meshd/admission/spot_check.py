@@ -18,13 +18,13 @@ from typing import Final
 
 import trio
 
+from meshd.admission.messages import RAN, ROWS, ROWS_CAP, SpotRows, rows_untrusted
 from meshd.admission.qspec import agree, odd_one_out
-from meshd.admission.spot_wire import RAN, ROWS, ROWS_CAP, Rows, rows_untrusted
 from meshd.directory import Directory, Member
 from meshd.dtypes import wire_dtype
 from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
-from meshd.links.wire import Links
+from meshd.links.interface import Links
 from meshd.vocabulary import Hop, NodeId, Route
 
 _log = logging.getLogger(__name__)
@@ -140,7 +140,7 @@ class SpotChecker:
         member = self._directory().get(node)
         if member is None:
             raise MeshdError("the replica is gone")
-        question = Rows(member.advert.digest, member.advert.generation, hop.layers, n, rows)
+        question = SpotRows(member.advert.digest, member.advert.generation, hop.layers, n, rows)
         stream = await (await self._links.get(node)).open(question.message(ROWS))
         try:
             await stream.end()

@@ -10,21 +10,25 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from typing import Any
 
 import trio
 
+from meshd.api.message import Headers
 from meshd.chain.request import (
     Chain,
     Event,
     Finished,
     GenerationRequest,
     HopReport,
+    Recovery,
     RouteUse,
     Started,
     Stoppable,
     Timings,
     Tokens,
 )
+from meshd.directory import Directory
 from meshd.errors import MeshdError, PeerError
 from meshd.inference.engine import Choice
 from meshd.inference.text.detokenize import Detokenizer
@@ -35,14 +39,14 @@ _REPORT_S = 1.0  # how long a stopped answer waits for its report
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class TextDelta:
     """New tokens and the text that became certain with them. The two need not belong together."""
 
     choices: tuple[Choice, ...]
     text: str
 
 
-class Answer:
+class AnswerStream:
     """One running answer. Iterate it for its pieces; afterwards `finish_reason` and `report` are set."""
 
     def __init__(
@@ -60,7 +64,7 @@ class Answer:
         self._detokenizer = Detokenizer(stops)
         self._begun = trio.current_time()
         self._first_at: float | None = None
-        self._first_piece: Piece | None = None
+        self._first_piece: TextDelta | None = None
         self.started = started
         self.choices: list[Choice] = []
         self.finish_reason = ""
@@ -78,10 +82,10 @@ class Answer:
         self._first_piece = await self._next()
         self.waited_ms = (trio.current_time() - self._begun) * 1000
 
-    def __aiter__(self) -> Answer:
+    def __aiter__(self) -> AnswerStream:
         return self
 
-    async def __anext__(self) -> Piece:
+    async def __anext__(self) -> TextDelta:
         piece, self._first_piece = self._first_piece, None
         if piece is None and not self.finish_reason:
             piece = await self._next()
@@ -89,7 +93,7 @@ class Answer:
             raise StopAsyncIteration
         return piece
 
-    async def _next(self) -> Piece | None:
+    async def _next(self) -> TextDelta | None:
         """The next piece with anything in it; None at the end."""
         if self._stopped():  # by forced ids
             await self._stop()
@@ -107,15 +111,15 @@ class Answer:
                 rest = self._detokenizer.finish()
                 if self._stopped():
                     self.finish_reason = "stop"
-                return Piece((), rest) if rest else None
+                return TextDelta((), rest) if rest else None
         raise PeerError("the chain ended without finishing the answer")
 
-    async def _take(self, choices: tuple[Choice, ...]) -> Piece:
+    async def _take(self, choices: tuple[Choice, ...]) -> TextDelta:
         if self._first_at is None:
             self._first_at = trio.current_time()
         if not self._each:
             self.choices += choices
-            return Piece(choices, await self._read([choice.token for choice in choices]))
+            return TextDelta(choices, await self._read([choice.token for choice in choices]))
         text = ""
         taken: list[Choice] = []
         for choice in choices:
@@ -124,7 +128,7 @@ class Answer:
             if self._stopped():
                 break
         self.choices += taken
-        return Piece(tuple(taken), text)
+        return TextDelta(tuple(taken), text)
 
     async def _read(self, ids: list[int]) -> str:
         return await _read(self._detokenizer, self._text, ids, self._request.eos_ids)
@@ -178,12 +182,106 @@ def _no_report(started: Started) -> Finished:
 @asynccontextmanager
 async def answering(
     chain: Chain, text: Text, request: GenerationRequest, stops: tuple[str, ...]
-) -> AsyncIterator[Answer]:
+) -> AsyncIterator[AnswerStream]:
     """Run a request. Inside, its first tokens are there (or it has ended); leaving cancels it everywhere."""
     async with chain.generate(request) as events:
         started = await anext(events, None)
         if not isinstance(started, Started):
             raise PeerError("the chain's first event was not its start")
-        answer = Answer(events, request, text, stops, started)
+        answer = AnswerStream(events, request, text, stops, started)
         await answer.prime()
         yield answer
+
+
+# --- the report of a finished answer ----------------------------------------------------------------------------------
+# How a finished answer is told: route, routing, recoveries, timings, and the headers made of them. Pure.
+
+
+def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str, Any]]:
+    """``route``: the stages, with means per token."""
+    return [
+        {
+            "node": hop.node_id,
+            "name": directory.label(hop.node_id),
+            "layers": hop.layers.json(),
+            "compute_ms": round(hop.compute_ms, 2),
+            "wire_ms": round(hop.wire_ms, 2),
+            "cached_tokens": hop.cached_tokens,
+        }
+        for hop in hops
+    ]
+
+
+def answer_fields(started: Started, finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
+    """The event ``answer``: how a request of this entry was computed, nothing of what it said."""
+    rate = finished.timings.tokens_per_s
+    stalls = f", {len(finished.recoveries)} recovered" if finished.recoveries else ""
+    names = " -> ".join(directory.label(hop.node_id) for hop in finished.route)
+    return {
+        "text": f"{tokens} tokens at {rate:.1f}/s over {names}{stalls}",
+        "session": started.session,
+        "mode": finished.routing.mode,
+        "tokens": tokens,
+        "reason": finished.reason,
+        "route": route_json(finished.route, directory),
+        "recoveries": recoveries_json(finished.recoveries, directory),
+        "timings": timings_json(finished.timings),
+    }
+
+
+def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> list[dict[str, Any]]:
+    """``recoveries``: stages that were replaced while the answer ran."""
+    return [
+        {
+            "layers": each.layers.json(),
+            "from": directory.label(each.from_node),
+            "to": directory.label(each.to_node),
+            "reason": each.reason,
+            "stall_ms": round(each.stall_ms, 1),
+            "replayed_tokens": each.replayed_tokens,
+            "exact": each.exact,
+        }
+        for each in recoveries
+    ]
+
+
+def timings_json(timings: Timings) -> dict[str, Any]:
+    """``timings``; drafts only where there were some."""
+    document: dict[str, Any] = {
+        "ttft_ms": round(timings.ttft_ms, 2),
+        "total_ms": round(timings.total_ms, 2),
+        "tokens_per_s": round(timings.tokens_per_s, 2),
+    }
+    if timings.drafted_tokens:
+        document |= {"drafted_tokens": timings.drafted_tokens, "accepted_tokens": timings.accepted_tokens}
+    return document
+
+
+def usage_json(prompt: int, completion: int, cached: int) -> dict[str, Any]:
+    """``usage`` as OpenAI spells it."""
+    return {
+        "prompt_tokens": prompt,
+        "completion_tokens": completion,
+        "total_tokens": prompt + completion,
+        "prompt_tokens_details": {"cached_tokens": cached},
+    }
+
+
+def route_headers(use: RouteUse) -> Headers:
+    """``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
+    hops = use.signature.rpartition("|")[2]
+    text = "".join(char if " " <= char <= "~" else "?" for char in hops)
+    return ("X-Mesh-Route", text), ("X-Mesh-Mode", use.mode)
+
+
+def answer_headers(report: Finished, directory: Directory) -> Headers:
+    """The route's headers, and Server-Timing with the mean per token of each hop."""
+    timings = report.timings
+    parts = [f"ttft;dur={timings.ttft_ms:.1f}", f"total;dur={timings.total_ms:.1f}"]
+    parts += [f"{directory.label(hop.node_id)};dur={hop.compute_ms + hop.wire_ms:.1f}" for hop in report.route]
+    return (*route_headers(report.routing), ("Server-Timing", ", ".join(parts)))
+
+
+def started_headers(report: Finished, ttft_ms: float) -> Headers:
+    """What can be said before a streamed answer's first token."""
+    return (*route_headers(report.routing), ("Server-Timing", f"ttft;dur={ttft_ms:.1f}"))

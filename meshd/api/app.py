@@ -16,14 +16,12 @@ from email.utils import formatdate
 import trio
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
-from meshd.api import beat, chain_api, tensors, views
-from meshd.api.asking import Owner, not_ready, owner
+from meshd.api import chain_api, sse, tensors, views
 from meshd.api.assets import assets
-from meshd.api.connection import Plan
-from meshd.api.events import stream_events
+from meshd.api.body import EntryModel, not_ready, owner
+from meshd.api.connection import Budget, RequestPlan
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right
-from meshd.api.limits import Budget
 from meshd.api.message import (
     Handler,
     HeadedWriter,
@@ -35,16 +33,16 @@ from meshd.api.message import (
     json_response,
     with_headers,
 )
-from meshd.api.node import Node
-from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json
-from meshd.api.openai_read import read_chat, read_completion
+from meshd.api.node import ApiNode
+from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json, read_chat, read_completion
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
-from meshd.api.room_view import RoomView, targets
+from meshd.api.sse import stream_events
+from meshd.api.views import RoomDocument, targets
 from meshd.errors import MethodNotAllowed, ModelNotFound, NoOtherEntry, NotFound, NotReady, StageUnavailable
 from meshd.models.names import find_model, nearest_model
 from meshd.vocabulary import is_model_name
 
-_Owned = Callable[[Fields, Owner, Request, Writer], Awaitable[Response | None]]
+_Owned = Callable[[Fields, EntryModel, Request, Writer], Awaitable[Response | None]]
 
 MAX_REQUESTS = 256
 MAX_EVENT_STREAMS = 32
@@ -78,12 +76,12 @@ class WrongMethod(MethodNotAllowed):
 class App:
     """The application that `HttpServer` serves."""
 
-    def __init__(self, node: Node, guards: Guards | None = None) -> None:
+    def __init__(self, node: ApiNode, guards: Guards | None = None) -> None:
         self._node = node
         self.guards = guards or Guards()
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
-        self._room = RoomView(node, lambda: self.in_flight)
+        self._room = RoomDocument(node, lambda: self.in_flight)
         self._assets = assets()
         self._routes: dict[str, dict[str, Route]] = {}
         for route in self._table():
@@ -129,7 +127,7 @@ class App:
 
     # --- before the handler -------------------------------------------------------------------------------------------
 
-    def plan(self, head: Request, authority: str | None) -> Plan:
+    def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Who answers a request and how large its body may be. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         self.guards.page(head, authority)
         route = self._find(head)
@@ -138,7 +136,7 @@ class App:
         async def answer(request: Request, writer: Writer) -> Response | None:
             return await route.handler(replace(request, tenant=tenant), writer)
 
-        return Plan(route.body_bytes, answer, health=route.health, live=route.live)
+        return RequestPlan(route.body_bytes, answer, health=route.health, live=route.live)
 
     def _find(self, head: Request) -> Route:
         path = _MODEL_PATH if head.path.startswith(_MODEL_PATH) else head.path
@@ -202,8 +200,8 @@ class App:
                 share.grow(1)
                 if not fields.flag("stream"):
                     return with_headers(await answer(writer), tuple(named))
-                every_s = beat.every_s(request.headers)
-                return await beat.beating(HeadedWriter(writer, named), answer, every_s=every_s, deaf=self._node.deaf)
+                every_s = sse.every_s(request.headers)
+                return await sse.beating(HeadedWriter(writer, named), answer, every_s=every_s, deaf=self._node.deaf)
 
         return handler
 
@@ -244,15 +242,15 @@ class App:
         hint = nearest_model(model[:200], self._names()) or "; GET /v1/models lists what is"
         raise ModelNotFound(f"the model {model[:200]!r} is not served here{hint}", param="model")
 
-    async def _chain(self, fields: Fields, own: Owner, request: Request, writer: Writer) -> Response | None:
+    async def _chain(self, fields: Fields, own: EntryModel, request: Request, writer: Writer) -> Response | None:
         asked = await chain_api.read(fields, own, self._node, request)
         return await chain_api.answer_chain(asked, own, self._node, request, writer)
 
-    async def _chat(self, fields: Fields, own: Owner, request: Request, writer: Writer) -> Response | None:
+    async def _chat(self, fields: Fields, own: EntryModel, request: Request, writer: Writer) -> Response | None:
         wanted = await read_chat(fields, own, self._node, request.tenant)
         return await answer_openai(CHAT, wanted, own, self._node, writer)
 
-    async def _completion(self, fields: Fields, own: Owner, request: Request, writer: Writer) -> Response | None:
+    async def _completion(self, fields: Fields, own: EntryModel, request: Request, writer: Writer) -> Response | None:
         wanted = await read_completion(fields, own, self._node, request.tenant)
         return await answer_openai(COMPLETION, wanted, own, self._node, writer)
 

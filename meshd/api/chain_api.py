@@ -8,10 +8,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from meshd.api.answer import Answer, answering, last_words
-from meshd.api.asking import (
-    Asked,
-    Owner,
+from meshd.api.answer import (
+    AnswerStream,
+    answer_headers,
+    answering,
+    last_words,
+    recoveries_json,
+    route_json,
+    started_headers,
+    timings_json,
+    usage_json,
+)
+from meshd.api.body import (
+    EntryModel,
+    ParsedRequest,
     chat_prompt,
     read_sampling,
     read_stops,
@@ -21,16 +31,8 @@ from meshd.api.asking import (
 )
 from meshd.api.fields import Fields
 from meshd.api.message import Request, Response, Writer, json_response
-from meshd.api.node import Node
+from meshd.api.node import ApiNode
 from meshd.api.parameters import supported
-from meshd.api.report import (
-    answer_headers,
-    recoveries_json,
-    route_json,
-    started_headers,
-    timings_json,
-    usage_json,
-)
 from meshd.api.sse import SSE_HEADERS, frame
 from meshd.chain.request import GenerationRequest
 from meshd.directory import Directory
@@ -58,7 +60,7 @@ def deadline_s(fields: Fields) -> float | None:
     return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
 
 
-async def read(fields: Fields, owner: Owner, node: Node, asked: Request) -> Asked:
+async def read(fields: Fields, owner: EntryModel, node: ApiNode, asked: Request) -> ParsedRequest:
     """The request that the body asks for. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
     max_tokens = supported(fields, "max_tokens", 1)
     sampling = read_sampling(fields, node, temperature=0.0)
@@ -84,10 +86,10 @@ async def read(fields: Fields, owner: Owner, node: Node, asked: Request) -> Aske
         tenant=asked.tenant,
         drafts=drafts,
     )
-    return Asked(request, stops, stream)
+    return ParsedRequest(request, stops, stream)
 
 
-async def _prompt(fields: Fields, owner: Owner) -> _Source:
+async def _prompt(fields: Fields, owner: EntryModel) -> _Source:
     names = [name for name in ("prompt", "tokens", "messages") if fields.given(name)]
     if len(names) != 1:
         found = "none" if not names else " and ".join(names)
@@ -101,7 +103,7 @@ async def _prompt(fields: Fields, owner: Owner) -> _Source:
     return _Source("prompt", tuple(await owner.text.encode(prompt)))
 
 
-def _forced(fields: Fields, owner: Owner, temperature: float) -> tuple[int, ...]:
+def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:
     """The ids that the client has already; the digest it saw with them must be ours."""
     resume = fields.object("resume")
     for given in (fields.text("digest"), resume.text("digest")):
@@ -140,7 +142,9 @@ def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
     return tuple(pinned)
 
 
-async def answer_chain(asked: Asked, owner: Owner, node: Node, request: Request, writer: Writer) -> Response | None:
+async def answer_chain(
+    asked: ParsedRequest, owner: EntryModel, node: ApiNode, request: Request, writer: Writer
+) -> Response | None:
     """Run it, whole or streamed."""
     if _over(asked.request):
         return await _nothing_left(asked, owner, request, writer)
@@ -154,7 +158,7 @@ async def answer_chain(asked: Asked, owner: Owner, node: Node, request: Request,
     return None
 
 
-async def _stream(answer: Answer, asked: Asked, owner: Owner, node: Node, writer: Writer) -> None:
+async def _stream(answer: AnswerStream, asked: ParsedRequest, owner: EntryModel, node: ApiNode, writer: Writer) -> None:
     await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
     route = route_json(answer.report.route, node.directory())
     await writer.send(frame({**_head(answer.session, asked, owner), "route": route}))
@@ -173,7 +177,7 @@ def _end(rest: str, document: dict[str, Any]) -> bytes:
     return (frame({"tokens": [], "text": rest}) if rest else b"") + frame(document)
 
 
-def _head(session: str, asked: Asked, owner: Owner) -> dict[str, Any]:
+def _head(session: str, asked: ParsedRequest, owner: EntryModel) -> dict[str, Any]:
     return {
         "id": session,
         "seed": asked.request.sampling.seed,
@@ -182,7 +186,9 @@ def _head(session: str, asked: Asked, owner: Owner) -> dict[str, Any]:
     }
 
 
-def _whole(answer: Answer, asked: Asked, owner: Owner, directory: Directory, text: str) -> dict[str, Any]:
+def _whole(
+    answer: AnswerStream, asked: ParsedRequest, owner: EntryModel, directory: Directory, text: str
+) -> dict[str, Any]:
     report = answer.report
     first = answer.choices[0] if answer.choices else None
     completion = len(asked.request.forced) + len(answer.choices)
@@ -206,7 +212,7 @@ def _over(request: GenerationRequest) -> bool:
     return len(request.forced) >= request.max_tokens or (bool(request.forced) and request.forced[-1] in request.eos_ids)
 
 
-async def _nothing_left(asked: Asked, owner: Owner, request: Request, writer: Writer) -> Response | None:
+async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Request, writer: Writer) -> Response | None:
     """Nothing follows but what was held back: the last events again, without a hop."""
     rest, reason = await last_words(owner.text, asked.request, asked.stops)
     document = {

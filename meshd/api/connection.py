@@ -14,17 +14,167 @@ import ipaddress
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Final, Protocol
 
 import h11
 import trio
 
-from meshd.api.limits import Budget, Limits
-from meshd.api.message import Handler, Request, error_response, leaf_error, request_id, split_target
-from meshd.api.outgoing import Outgoing
-from meshd.api.sse import send_error
+from meshd.api.message import (
+    Handler,
+    Headers,
+    Request,
+    Response,
+    error_response,
+    leaf_error,
+    request_id,
+    split_target,
+    with_defaults,
+)
+from meshd.api.sse import are_events, send_error
 from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout
+from meshd.links.transport import SocketTransport
+from meshd.vocabulary import MB
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+# How much of this device one client, or all of them, may take up over HTTP: the numbers, and the counters that hold them.
+#
+# Pure: no socket, no clock. Every counter is taken and given back by a context manager, so none can leak.
+
+
+@dataclass(frozen=True, slots=True)
+class HttpLimits:
+    """``connections`` are served in full; ``reserve`` more say what they want and wait for a place, or have a health check
+    answered, so that a full node still says that it lives. ``header_s`` bounds sending a request's head, ``body_s`` its body
+    beyond ``body_rate`` bytes a second, ``idle_s`` the time between two requests, ``write_s`` each write that the client does
+    not take, ``linger_s`` the wait for a client to read a refusal while it is still sending."""
+
+    head_bytes: int = 16 * 1024
+    target_bytes: int = 8 * 1024
+    body_bytes: int = 8 * MB
+    all_bodies_bytes: int = 256 * MB
+    connections: int = 256
+    reserve: int = 256
+    header_s: float = 10.0
+    body_s: float = 15.0
+    body_rate: int = 64 * 1024
+    idle_s: float = 60.0
+    write_s: float = 30.0
+    linger_s: float = 2.0
+    grace_s: float = 5.0
+
+
+class Budget:
+    """A bounded amount that several holders share. ``what`` names it in the refusal."""
+
+    def __init__(self, limit: int, what: str) -> None:
+        self._limit = limit
+        self._what = what
+        self.used = 0
+
+    @contextmanager
+    def share(self) -> Iterator[Share]:
+        """A holder's part; whatever it took is given back at the end."""
+        share = Share(self)
+        try:
+            yield share
+        finally:
+            self.used -= share.taken
+
+    def take(self, amount: int) -> None:
+        """Count ``amount`` in, or raise Busy."""
+        if self.used + amount > self._limit:
+            raise Busy(f"this node has no room for more {self._what} now")
+        self.used += amount
+
+
+class Share:
+    """What one holder has taken of a `Budget`."""
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self.taken = 0
+
+    def grow(self, amount: int) -> None:
+        """Take more, or raise Busy and take nothing."""
+        self._budget.take(amount)
+        self.taken += amount
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+# The way out of one exchange on a connection: an answer, whole or in pieces, in h11's framing.
+#
+# Every write has a deadline, so a client that does not read ends its own answer only. Raises what trio's streams raise when the
+# client is gone, and trio.TooSlowError when it takes nothing.
+
+_WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own write deadline
+
+
+class Outgoing:
+    """The `Writer` of one exchange."""
+
+    def __init__(self, stream: trio.SocketStream, connection: h11.Connection, write_s: float) -> None:
+        self._transport = SocketTransport(stream)
+        self._h11 = connection
+        self._write_s = write_s
+        self._head_only = False
+        self.request_id = request_id(None)
+        self.close = False
+        self._started = False
+        self._events = False
+        self._torn = False  # a part of what was to be written is lost
+
+    @property
+    def started(self) -> bool:
+        return self._started
+
+    @property
+    def unfinished(self) -> bool:
+        """True when the answer was begun and broken off."""
+        return self._started and self._h11.our_state is h11.SEND_BODY
+
+    @property
+    def between_events(self) -> bool:
+        """True when a stream of events was begun and another event may follow."""
+        return self._events and self.unfinished and not self._torn
+
+    def begin(self, head_only: bool, name: str) -> None:
+        self._head_only = head_only
+        self.request_id = name
+
+    async def start(self, status: int, headers: Headers) -> None:
+        own = (*headers, ("X-Request-Id", self.request_id), *((("Connection", "close"),) if self.close else ()))
+        event = h11.Response(status_code=status, headers=list(with_defaults(own)), reason=b"")
+        data = self._h11.send(event)
+        self._started, self._events = True, are_events(headers)
+        await self._write(data)
+
+    async def send(self, data: bytes) -> None:
+        if data and not self._head_only:
+            await self._write(self._h11.send(h11.Data(data=data)))
+
+    async def end(self) -> None:
+        await self._write(self._h11.send(h11.EndOfMessage()))
+
+    async def respond(self, response: Response) -> None:
+        await self.start(response.status, (*response.headers, ("Content-Length", str(len(response.body)))))
+        await self.send(response.body)
+        await self.end()
+
+    async def _write(self, data: bytes | None) -> None:
+        view = memoryview(data or b"")
+        while view:
+            self._transport.write(view[:_WRITE_BYTES])
+            view = view[_WRITE_BYTES:]
+            if self._transport.pending:  # rare: a token's event fits into every buffer
+                self._torn = bool(view)  # if it is cancelled here
+                with trio.fail_after(self._write_s):
+                    await self._transport.drain()
+        self._torn = False
+
+
+# --- one connection ---------------------------------------------------------------------------------------------------
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +187,7 @@ LAST_WORDS_S = 1.0  # for a client to take the news that its answer is broken of
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RequestPlan:
     """What the application will do with a request whose head it has seen. ``body_bytes`` None: the server's own limit.
     ``health``: answered even on a reserve place. ``live``: never ends by itself, so a shutdown does not wait for it."""
 
@@ -50,7 +200,7 @@ class Plan:
 class Application(Protocol):
     """What the server serves."""
 
-    def plan(self, head: Request, authority: str | None) -> Plan:
+    def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Decide from the head (no body yet). ``authority`` is that of an absolute target. Raises MeshdError to refuse."""
         ...
 
@@ -84,7 +234,7 @@ class Connection:
         self,
         stream: trio.SocketStream,
         app: Application,
-        limits: Limits,
+        limits: HttpLimits,
         bodies: Budget,
         *,
         place: Callable[[], Awaitable[bool]] | None,
@@ -281,7 +431,7 @@ class Connection:
 
     # --- answering ----------------------------------------------------------------------------------------------------
 
-    async def _run_handler(self, plan: Plan, request: Request, out: Outgoing) -> None:
+    async def _run_handler(self, plan: RequestPlan, request: Request, out: Outgoing) -> None:
         """Run the handler; cancel it if the client leaves, or when a shutdown waits no longer."""
         left = done = usable = False
         async with trio.open_nursery() as nursery:
@@ -342,7 +492,7 @@ class Connection:
                 pass
 
 
-async def _guarded(plan: Plan, request: Request, out: Outgoing) -> bool:
+async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
     """Let the handler answer, and its errors be answered; False if the connection can no longer be used."""
     try:
         response = await plan.answer(request, out)
@@ -378,7 +528,7 @@ async def _tell(out: Outgoing, error: MeshdError) -> bool:
     return True
 
 
-def _target_too_long(limits: Limits) -> TargetTooLong:
+def _target_too_long(limits: HttpLimits) -> TargetTooLong:
     return TargetTooLong(f"the request target is longer than {limits.target_bytes} bytes")
 
 

@@ -48,7 +48,7 @@ class NodeFacts:
     health: Health = field(default_factory=Health)
 
 
-class PassOn(Protocol):
+class Forwarder(Protocol):
     """Lets an entry of the room answer. ``digest`` names the model it must serve ("": this node's), ``deadline_s`` the time that
     the client gives. It raises NoOtherEntry when there is no such entry, NotReady when none of them answered or the one that
     had begun a stream is gone, and DeadlineExceeded when the answer is not whole in time; the request it hands over is marked
@@ -60,7 +60,7 @@ class PassOn(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Node:
+class ApiNode:
     """``text`` and ``spec`` are None while this node cannot own requests (no tokenizer yet, draining, failed): then they are
     passed on. ``deaf``: requests wait for other nodes and nobody is heard. ``drain`` and ``resume`` return once begun. ``sticky``
     is the default of the request's ``kv``; ``rng`` draws the seeds of requests without one."""
@@ -76,7 +76,7 @@ class Node:
     registry: CollectorRegistry = field(default_factory=CollectorRegistry)
     drain: Callable[[], Awaitable[None]]
     resume: Callable[[], Awaitable[None]]
-    pass_on: PassOn | None = None
+    pass_on: Forwarder | None = None
     deaf: Callable[[], bool] = lambda: False
     sticky: bool = True
     rng: random.Random = field(default_factory=random.SystemRandom)

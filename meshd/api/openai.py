@@ -7,22 +7,135 @@ Owns the shapes of the answers. A stream is: pieces, exactly one chunk with a ``
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from meshd.api.answer import Answer, answering
-from meshd.api.asking import Owner
+from meshd.api.answer import AnswerStream, answer_headers, answering, started_headers, usage_json
+from meshd.api.body import (
+    EntryModel,
+    ParsedRequest,
+    chat_prompt,
+    read_sampling,
+    read_stops,
+    refuse_hopeless,
+    room_for,
+    with_room,
+)
+from meshd.api.fields import Fields, shown, token_ids
 from meshd.api.message import Response, Writer, json_response
-from meshd.api.node import Node
-from meshd.api.openai_read import Wanted
-from meshd.api.report import answer_headers, started_headers, usage_json
+from meshd.api.node import ApiNode
+from meshd.api.parameters import MAX_TOKENS
 from meshd.api.sse import DONE, SSE_HEADERS, frame
 from meshd.api.views import Hive
-from meshd.errors import ModelNotFound
+from meshd.chain.request import GenerationRequest
+from meshd.errors import CallerError, ModelNotFound, UnsupportedParameter
 from meshd.inference.engine import Choice
+from meshd.inference.text.detokenize import THINK, Reasoning
 from meshd.inference.text.text import Text
 from meshd.models.names import find_model, nearest_model
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+# What OpenAI's clients ask for, read into a `GenerationRequest`.
+#
+# Parameters come in the spellings that `parameters` makes of them. Pure but for asking the text side for ids.
+
+MAX_LOGPROBS = 20
+COMPLETION_TOKENS = 16
+_TAIL_TOKENS = 16  # enough for <think> and a line break, in single bytes too
+
+
+@dataclass(frozen=True, slots=True)
+class CompletionRequest:
+    """A request and how its answer is to be told. ``logprobs``: told per token. ``reasoning`` is taken out of the text."""
+
+    asked: ParsedRequest
+    include_usage: bool
+    logprobs: bool
+    reasoning: Reasoning | None = None
+
+
+async def read_chat(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
+    """``POST /v1/chat/completions``."""
+    logprobs = fields.flag("logprobs")
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_LOGPROBS)
+    if alternatives and not logprobs:
+        raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
+    max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
+    wish = _Wish("messages", lambda: chat_prompt(fields, owner), max_tokens, alternatives if logprobs else None)
+    wanted = await _wanted(fields, owner, node, tenant, wish)
+    if not owner.text.template.thinks:
+        return wanted
+    tail = await owner.text.decode(wanted.asked.request.prompt[-_TAIL_TOKENS:])
+    return replace(wanted, reasoning=Reasoning(opened=tail.rstrip().endswith(THINK)))
+
+
+async def read_completion(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
+    """``POST /v1/completions``."""
+    alternatives = fields.integer("logprobs", 0, 0, MAX_LOGPROBS) if fields.given("logprobs") else None
+    max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens")
+    prompt = _one_prompt(fields.get("prompt"))
+
+    async def encode() -> Sequence[int]:
+        if isinstance(prompt, list):
+            return token_ids(prompt, "prompt", owner.spec.vocab_size)
+        await refuse_hopeless(prompt, owner, "prompt")
+        return await owner.text.encode(prompt)
+
+    wish = _Wish("prompt", encode, COMPLETION_TOKENS if max_tokens is None else max_tokens, alternatives)
+    return await _wanted(fields, owner, node, tenant, wish)
+
+
+@dataclass(frozen=True, slots=True)
+class _Wish:
+    """What the two kinds of completion spell differently. ``param`` is where the prompt came from."""
+
+    param: str
+    encode: Callable[[], Awaitable[Sequence[int]]]
+    max_tokens: int | None
+    logprobs: int | None
+
+
+async def _wanted(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str, wish: _Wish) -> CompletionRequest:
+    sampling = read_sampling(fields, node, temperature=1.0, logprobs=wish.logprobs)
+    stops = read_stops(fields)
+    stream = fields.flag("stream")
+    include_usage = fields.object("stream_options").flag("include_usage")
+    prompt = tuple(await wish.encode())
+    room = room_for(prompt, owner.spec, wish.param)
+    request = GenerationRequest(
+        prompt=prompt,
+        max_tokens=with_room(wish.max_tokens, room),
+        sampling=sampling,
+        eos_ids=owner.text.eos_ids,
+        sticky=node.sticky,
+        tenant=tenant,
+    )
+    return CompletionRequest(ParsedRequest(request, stops, stream), include_usage, wish.logprobs is not None)
+
+
+def _max_tokens(fields: Fields, *names: str) -> int | None:
+    """The first of the two names that is given; both are checked."""
+    given = [fields.integer(name, 0, 1, MAX_TOKENS) for name in names if fields.given(name)]
+    return given[0] if given else None
+
+
+def _one_prompt(value: object) -> str | list[object]:
+    """A string or a list of ids; a list of one of them counts as that one."""
+    if isinstance(value, list) and len(value) == 1 and isinstance(value[0], str | list):
+        value = value[0]
+    if isinstance(value, str):
+        return Fields({"prompt": value}).text("prompt")
+    if isinstance(value, list):
+        if any(isinstance(item, str | list) for item in value):
+            raise UnsupportedParameter(
+                "several prompts in one request are not supported; send one each", param="prompt"
+            )
+        return value
+    raise CallerError(f"prompt must be a string or a list of token ids, not {shown(value)}", param="prompt")
+
+
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def models_json(hives: Sequence[Hive]) -> dict[str, Any]:
@@ -96,7 +209,9 @@ CHAT = _Shape("chat.completion", "chat.completion.chunk", "chatcmpl-", chat=True
 COMPLETION = _Shape("text_completion", "text_completion", "cmpl-", chat=False)
 
 
-async def answer_openai(shape: _Shape, wanted: Wanted, owner: Owner, node: Node, writer: Writer) -> Response | None:
+async def answer_openai(
+    shape: _Shape, wanted: CompletionRequest, owner: EntryModel, node: ApiNode, writer: Writer
+) -> Response | None:
     """Run a request and tell its answer in ``shape``."""
     asked = wanted.asked
     telling = _Telling(shape, wanted, owner)
@@ -113,14 +228,14 @@ async def answer_openai(shape: _Shape, wanted: Wanted, owner: Owner, node: Node,
 class _Telling:
     """Makes one answer's documents."""
 
-    def __init__(self, shape: _Shape, wanted: Wanted, owner: Owner) -> None:
+    def __init__(self, shape: _Shape, wanted: CompletionRequest, owner: EntryModel) -> None:
         self._shape = shape
         self._wanted = wanted
         self._owner = owner
         self._created = int(time.time())
         self._logprobs = _Logprobs(owner.text, chat=shape.chat)
 
-    async def whole(self, answer: Answer) -> dict[str, Any]:
+    async def whole(self, answer: AnswerStream) -> dict[str, Any]:
         text = "".join([piece.text async for piece in answer])
         begun, ended = self._said(text), self._rest()
         said = _Said(begun.text + ended.text, begun.reasoning + ended.reasoning)
@@ -128,7 +243,7 @@ class _Telling:
         choice = self._shape.whole(said, logprobs, answer.finish_reason)
         return {**self._head(answer, self._shape.kind), "choices": [choice], "usage": self._usage(answer)}
 
-    async def stream(self, answer: Answer, writer: Writer) -> None:
+    async def stream(self, answer: AnswerStream, writer: Writer) -> None:
         if self._shape.chat:
             await writer.send(frame(self._chunk(answer, self._shape.choice(_Said(), None, None, first=True))))
         async for piece in answer:
@@ -157,11 +272,11 @@ class _Telling:
         reasoning, text = self._wanted.reasoning.finish()
         return _Said(text, reasoning)
 
-    def _chunk(self, answer: Answer, choice: dict[str, Any]) -> dict[str, Any]:
+    def _chunk(self, answer: AnswerStream, choice: dict[str, Any]) -> dict[str, Any]:
         chunk = {**self._head(answer, self._shape.chunk_kind), "choices": [choice]}
         return {**chunk, "usage": None} if self._wanted.include_usage else chunk
 
-    def _head(self, answer: Answer, kind: str) -> dict[str, Any]:
+    def _head(self, answer: AnswerStream, kind: str) -> dict[str, Any]:
         return {
             "id": self._shape.prefix + answer.session,
             "object": kind,
@@ -170,7 +285,7 @@ class _Telling:
             "system_fingerprint": self._owner.spec.digest,
         }
 
-    def _usage(self, answer: Answer) -> dict[str, Any]:
+    def _usage(self, answer: AnswerStream) -> dict[str, Any]:
         prompt = len(self._wanted.asked.request.prompt)
         return usage_json(prompt, len(answer.choices), answer.report.cached_tokens)
 

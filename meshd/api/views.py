@@ -7,17 +7,79 @@ labels (unique in the room) everywhere. ``nodes`` counts who is alive, with laye
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import pairwise
+from typing import Any, Final
 
-from meshd.api.node import NodeFacts
-from meshd.api.segments import Segment, covered, missing, segments
+import trio
+
+from meshd.api.message import dump_json
+from meshd.api.node import ApiNode, NodeFacts
 from meshd.directory import Directory, Member
-from meshd.doctor.layers import arriving, summary
+from meshd.doctor.diagnosis import diagnose
+from meshd.doctor.finding import Documents
+from meshd.doctor.layers import arriving, hangs_on, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.vocabulary import Advert, Endpoint, LayerRange, ModelSpec, NodeStatus
+
+# --- coverage ---------------------------------------------------------------------------------------------------------
+# Which layers are held how often: segments between all ends of the held ranges. Pure.
+#
+# ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice. Segments that nobody holds are missing, not listed.
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageSegment:
+    """Layers between two neighbouring ends, and which of the given ranges (by their index) hold them."""
+
+    layers: LayerRange
+    holders: tuple[int, ...]
+
+    @property
+    def replicas(self) -> int:
+        return len(self.holders)
+
+
+def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
+    """The held segments in order."""
+    ends = sorted({end for each in ranges for end in (each.start, each.end)})
+    found = []
+    for start, end in pairwise(ends):
+        layers = LayerRange(start, end)
+        holders = tuple(index for index, each in enumerate(ranges) if each.covers(layers))
+        if holders:
+            found.append(CoverageSegment(layers, holders))
+    return found
+
+
+def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
+    """Held layers as few ranges as possible."""
+    found: list[LayerRange] = []
+    for segment in held:
+        if found and found[-1].end == segment.layers.start:
+            found[-1] = LayerRange(found[-1].start, segment.layers.end)
+        else:
+            found.append(segment.layers)
+    return found
+
+
+def missing(held: Iterable[LayerRange], num_layers: int) -> list[LayerRange]:
+    """What `covered` leaves out of ``0..num_layers``."""
+    found: list[LayerRange] = []
+    at = 0
+    for layers in held:
+        if at < min(layers.start, num_layers):
+            found.append(LayerRange(at, min(layers.start, num_layers)))
+        at = max(at, layers.end)
+    if at < num_layers:
+        found.append(LayerRange(at, num_layers))
+    return found
+
+
+# --- documents --------------------------------------------------------------------------------------------------------
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """What every document of the room is made of."""
@@ -31,7 +93,7 @@ class Hive:
     digest: str
     num_layers: int
     holders: tuple[Member, ...]
-    stages: tuple[Segment, ...]
+    stages: tuple[CoverageSegment, ...]
     covered: tuple[LayerRange, ...]
     missing: tuple[LayerRange, ...]
 
@@ -322,3 +384,67 @@ def status_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, 
             **facts.counters,
         },
     }
+
+
+# --- the dashboard's document -----------------------------------------------------------------------------------------
+# ``GET /mesh/room`` and ``GET /mesh/targets``: the whole room in one document, for dashboards and for Prometheus.
+#
+# A dashboard asks every second, and ten of them may be open: the document is made at most once in `FRESH_S` for all of them.
+
+FRESH_S: Final = 0.5
+EVENTS: Final = 60
+
+
+class RoomDocument:
+    """Makes the document, and keeps it for a moment."""
+
+    def __init__(self, node: ApiNode, in_flight: Callable[[], int]) -> None:
+        self._node = node
+        self._in_flight = in_flight
+        self._made: dict[bool, tuple[float, bytes]] = {}
+
+    def body(self, *, events: bool) -> bytes:
+        """JSON: ``t, status, peers, hive, routing, findings, what_if`` and, if asked for, the latest ``events``."""
+        now = trio.current_time()
+        made_at, body = self._made.get(events, (-FRESH_S, b""))
+        if now - made_at >= FRESH_S:
+            body = dump_json(self._document(events=events))
+            self._made[events] = (now, body)
+        return body
+
+    def _document(self, *, events: bool) -> dict[str, Any]:
+        node = self._node
+        view = node.directory(), node.facts(), node.spec()
+        recent, t = node.events.recent, round(time.time(), 3)
+        status, hive = status_json(*view, self._in_flight()), hive_json(*view)
+        peers, routing = peers_json(view[0]), node.routing(None)
+        documents = Documents.of(status, peers, hive, routing, events=recent, t=t)
+        return {
+            "t": t,
+            "status": status,
+            "peers": peers,
+            "hive": hive,
+            "routing": routing,
+            "findings": [finding.json() for finding in diagnose(documents)],
+            "what_if": hangs_on(documents),
+            **({"events": recent[-EVENTS:]} if events else {}),
+        }
+
+
+def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:
+    """Prometheus' HTTP discovery: every node that did not leave, dead ones too, so that ``up`` says that they are."""
+    found = []
+    for member in members:
+        endpoint = http_of(member)
+        if endpoint is None or member.state is NodeStatus.LEFT:
+            continue
+        labels = {
+            "node": label(member),
+            "node_id": member.node_id,
+            "__meta_meshd_state": str(member.state),
+            "__meta_meshd_model": member.advert.model,
+            "__meta_meshd_role": role_of(member.advert),
+            "__meta_meshd_version": member.advert.version,
+        }
+        found.append({"targets": [str(endpoint)], "labels": labels})
+    return found

@@ -22,14 +22,14 @@ from typing import Any, Final
 
 import trio
 
-from meshd.chain.courier import Courier
 from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
-from meshd.chain.messages import ChainMessage, Lost, Why
-from meshd.chain.opening import Unfinished
-from meshd.chain.replicas import DirectoryReplicas, LoadingPace, arriving, undecided
+from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided
 from meshd.chain.request import Event, Finished, GenerationRequest, Recovery, RouteUse, Started, Timings, Tokens
 from meshd.chain.session import PENDING_S, RETRY_S, Session
+from meshd.chain.steps import Unfinished
+from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory
 from meshd.dtypes import chunk_rows_of
 from meshd.errors import (
@@ -42,7 +42,7 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
-from meshd.links.wire import Links
+from meshd.links.interface import Links
 from meshd.routing.planner import PlannedRoute, Planner
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
@@ -163,7 +163,7 @@ class Entry:
         self._driven: dict[SessionId, _Driven] = {}
         self._answers = 0
         self._nursery: trio.Nursery | None = None
-        self._courier: Courier | None = None
+        self._courier: SessionStreams | None = None
         self._unfinished = Unfinished()
         self._pace = LoadingPace()
         self.counters: Counter[str] = Counter()
@@ -188,7 +188,9 @@ class Entry:
         """True while a request of this entry runs as that session."""
         return session in self._driven
 
-    async def run(self, courier: Courier, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, courier: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Serve until cancelled."""
         self._courier = courier
         async with trio.open_nursery() as nursery:
@@ -223,12 +225,12 @@ class Entry:
         driven = self._driven.get(message.session)
         if driven is None:
             return False
-        if isinstance(message, Lost) and message.why is Why.ROWS and message.node in driven.core.nodes:
+        if isinstance(message, Lost) and message.why is LossReason.ROWS and message.node in driven.core.nodes:
             self._parts.notice("bad_rows", {"peer": message.node, "by": source, "reason": message.detail})
         self._carry(driven, driven.core.receive(message, source, trio.current_time()))
         return True
 
-    def lost(self, session: SessionId, node: NodeId, why: Why, attempt: int | None) -> None:
+    def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
         """The courier cannot reach ``node``. Without an attempt the node's watch will say so itself."""
         driven = self._driven.get(session)
         if driven is not None and attempt is not None:
@@ -416,10 +418,10 @@ class Entry:
 
     async def _watch(self, driven: _Driven, watch: Watch) -> None:
         """Keep PINGs going to a hop; say so when its link ends or cannot be made."""
-        why = Why.REFUSED
+        why = LossReason.REFUSED
         try:
             link = await self._parts.links.get(watch.node)
-            why = Why.RESET
+            why = LossReason.RESET
             async with link.watch():
                 await link.closed()
         except MeshdError:

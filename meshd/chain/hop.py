@@ -29,10 +29,61 @@ from typing import Final
 
 from meshd.chain.effects import Compute, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.holding import Holding
-from meshd.chain.messages import Fill, Lost, Need, Phase, Progress, Reply, Step, Trace, Why
+from meshd.chain.messages import Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
 from meshd.inference.engine import Ran, Run
 from meshd.vocabulary import LayerRange, NodeId
+
+# --- held steps -------------------------------------------------------------------------------------------------------
+# Which positions of a session a hop holds, and which of them are still guesses. Pure.
+#
+# A draft window leaves rows behind whose tokens may turn out wrong. The next step over the same hops cuts them off at its
+# start; a hop that missed that step (it was replaced, cut off, late) still holds them when it is asked again. So the rows
+# behind the last final one are in doubt, with the ids they were computed from, until a step says which ids are before its start
+# (`recent`). What does not agree, or cannot be told, counts as not held: it comes again by the one way in which rows come, a
+# Need.
+#
+# Invariants: ``sure <= have``; doubt is at most one window long; a row before a step's start that this has agreed to is final.
+
+
+class HeldSteps:
+    """Positions ``[0, have)``, those from ``sure`` on in doubt."""
+
+    __slots__ = ("_guess", "have", "sure")
+
+    def __init__(self) -> None:
+        self.have = 0
+        self.sure = 0
+        self._guess: tuple[int, ...] = ()  # ids of the last window's guesses; they end at ``have``
+
+    def reaches(self, step: Step) -> bool:
+        """True when everything before the step's start is here and right. What is wrong is let go."""
+        known_from = step.start - len(step.recent)
+        while self.sure < min(self.have, step.start):
+            at = self.sure
+            if at < known_from or step.recent[at - known_from] != self._guess[at - self.have]:
+                self.lost(at)
+                break
+            self.sure += 1
+        return self.have >= step.start
+
+    def ran(self, step: Step) -> None:
+        """The step's rows were computed."""
+        self.have, self._guess = step.end, step.guess
+        self.sure = step.end - len(step.guess)
+
+    def filled(self, end: int) -> None:
+        """Rows that were asked for were computed: they are final, and whatever lay behind them is gone."""
+        self.have = self.sure = end
+        self._guess = ()
+
+    def lost(self, have: int) -> None:
+        """No more than ``have`` positions are here."""
+        if have < self.have:
+            self._guess = self._guess[: max(0, have - (self.have - len(self._guess)))]
+            self.have, self.sure = have, min(self.sure, have)
+
+
+# --- one session ------------------------------------------------------------------------------------------------------
 
 MAX_QUEUE: Final = 64  # steps that wait at one hop
 MAX_OWED: Final = 8  # needs from downstream that wait for a fill from upstream
@@ -77,7 +128,7 @@ class HopSession:
         self.attempt = -1
         self.windows = False  # what to tell the entry of this node's arithmetic
         self._self = self_id
-        self._holding = Holding()
+        self._holding = HeldSteps()
         self._origin = step.plan.origin
         self._next: NodeId | None = None
         self._last = (-1, -1)
@@ -119,7 +170,7 @@ class HopSession:
             self._last = key
             self._adopt(item)
         if len(self._queue) >= MAX_QUEUE:
-            return [self._lost(step.attempt, Why.FULL, "too many steps wait at this hop")]
+            return [self._lost(step.attempt, LossReason.FULL, "too many steps wait at this hop")]
         self._queue.append(item)
         return self._go(now)
 
@@ -191,16 +242,16 @@ class HopSession:
                 return self._ask_upstream(self._want, now)
         return [*self._settle_owed(now), *self._go(now)]
 
-    def failed(self, ticket: int, why: Why, detail: str, now: float) -> list[Effect]:
+    def failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
         """The engine refused or died: this hop is lost to the session's current attempt. ``ROWS``: the hop before it is, which
         sent what no engine takes; what the entry itself sent is its own affair."""
         item = self._finished(ticket)
         if item is None:
             return []
         sender = self._sender(item)
-        if why is Why.ROWS and sender is None:
-            why = Why.ENGINE
-        if why is Why.ENGINE:
+        if why is LossReason.ROWS and sender is None:
+            why = LossReason.ENGINE
+        if why is LossReason.ENGINE:
             self._holding.lost(0)
         attempt = item.attempt if isinstance(item, Fill) else item.step.attempt
         if attempt < self.attempt:
@@ -209,7 +260,7 @@ class HopSession:
         self._fills.clear()
         self._owed.clear()
         self._want = None
-        if why is Why.ROWS and sender is not None:
+        if why is LossReason.ROWS and sender is not None:
             return [Send(self.entry, Lost(self.session, attempt, *sender, why, detail), self.upstream)]
         return [self._lost(attempt, why, detail)]
 
@@ -240,7 +291,7 @@ class HopSession:
         self._holding.lost(have)
         return self._settle_owed(now)
 
-    def log_failed(self, ticket: int, why: Why, detail: str) -> list[Effect]:
+    def log_failed(self, ticket: int, why: LossReason, detail: str) -> list[Effect]:
         """The log cannot be read. That says nothing of what is held, and filling it anew would end here again and again:
         the attempt that wants the rows has to do without this hop."""
         asked = self._reads.pop(ticket, None)
@@ -248,7 +299,7 @@ class HopSession:
 
     # --- the world ----------------------------------------------------------------------------------------------------
 
-    def unreachable(self, node: NodeId, why: Why, attempt: int | None = None) -> list[Effect]:
+    def unreachable(self, node: NodeId, why: LossReason, attempt: int | None = None) -> list[Effect]:
         """The link to ``node`` broke or could not be made (``attempt``: while a step of that attempt was being sent)."""
         mark = self.attempt if attempt is None else attempt
         if node != self._next or mark < self.attempt or self._told == (mark, node):
@@ -396,7 +447,7 @@ class HopSession:
             source, origin = item.source, item.step.plan.origin
         return None if origin is None else (source, origin)
 
-    def _lost(self, attempt: int, why: Why, detail: str) -> Send:
+    def _lost(self, attempt: int, why: LossReason, detail: str) -> Send:
         return Send(self.entry, Lost(self.session, attempt, self._self, self.layers, why, detail), self.upstream)
 
     def _want_rows(

@@ -23,7 +23,20 @@ from typing import Final
 from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.hop import HopSession
-from meshd.chain.messages import Ask, ChainMessage, End, Fill, Lost, Need, Open, Opened, Phase, Progress, Step, Why
+from meshd.chain.messages import (
+    Ask,
+    ChainMessage,
+    End,
+    Fill,
+    LossReason,
+    Lost,
+    Need,
+    Open,
+    Opened,
+    Phase,
+    Progress,
+    Step,
+)
 from meshd.inference.engine import Opening, Ran
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
@@ -34,7 +47,7 @@ MAX_ENDED: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class HeldLayers:
     """What this node's engine holds now."""
 
     digest: str
@@ -44,7 +57,7 @@ class Held:
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class LoggedRows:
     """The boundary log's answer."""
 
     rows: bytes
@@ -58,10 +71,10 @@ class Missing:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class RunFailed:
     """The engine refused or died."""
 
-    why: Why
+    why: LossReason
     detail: str = ""
 
 
@@ -72,7 +85,7 @@ class Kept:
     have: int
 
 
-Outcome = Ran | Rows | Missing | Failed | Kept
+Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
 
 
 class _Room:
@@ -98,14 +111,14 @@ class _Room:
         return any(hop.computing for hop in self.hops.values())
 
 
-class Hops:
+class HopTable:
     """The hop side of a node. ``held`` and ``computing`` (sessions with a step in the engine, running or waiting) are set by
     the engine's owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new sessions are
     refused; those that run go on."""
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
         self.self_id = self_id
-        self.held: Held | None = None
+        self.held: HeldLayers | None = None
         self.engine_tick = 0
         self.computing = 0
         self._max_sessions = max_sessions
@@ -167,21 +180,25 @@ class Hops:
         match outcome:
             case Ran():
                 effects = hop.computed(job.ticket, outcome, now)
-            case Rows():
+            case LoggedRows():
                 effects = hop.log_read(job.ticket, outcome.rows)
             case Missing() if isinstance(job, Compute):
                 effects = hop.needs(job.ticket, outcome.have, now)
-            case Failed(why=Why.FULL) if isinstance(job, Compute) and (going := self._longest_silent(now, beside=room)):
+            case RunFailed(why=LossReason.FULL) if isinstance(job, Compute) and (
+                going := self._longest_silent(now, beside=room)
+            ):
                 effects = [*self._forget(going), job]  # once more, with the memory of an abandoned session
-            case Failed() if isinstance(job, Compute):
+            case RunFailed() if isinstance(job, Compute):
                 effects = hop.failed(job.ticket, outcome.why, outcome.detail, now)
             case Missing():
                 effects = hop.log_missing(job.ticket, outcome.have, now)
-            case Failed():
+            case RunFailed():
                 effects = hop.log_failed(job.ticket, outcome.why, outcome.detail)
         return effects
 
-    def unreachable(self, session: SessionId, node: NodeId, why: Why, attempt: int | None = None) -> list[Effect]:
+    def unreachable(
+        self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None = None
+    ) -> list[Effect]:
         """``session`` cannot reach ``node`` from here."""
         room = self._rooms.get(session)
         if room is None:
@@ -242,13 +259,13 @@ class Hops:
     def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         if step.attempt <= self._ended.get(step.session, -1):
             return []
-        why, detail, freed = Why.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
+        why, detail, freed = LossReason.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
         if not detail and (step.plan.origin.end if step.plan.origin else 0) != step.layers.start:
             detail = f"layers {step.layers} do not follow {step.plan.origin}"
         room = self._rooms.get(step.session)
         if room is None and not detail:
             freed = self._make_way(now)
-            why, detail = Why.FULL, self._crowded()
+            why, detail = LossReason.FULL, self._crowded()
         if detail:
             lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail)
             return [*freed, Send(step.plan.entry, lost, source)]

@@ -1,4 +1,4 @@
-"""The hop side of a node: carries out what `Hops` decides. A trio shell.
+"""The hop side of a node: carries out what `HopTable` decides. A trio shell.
 
 Owns what waits for the engine and the hops' timer. An engine that takes runs without a task gets them so (`Submitting`).
 Decisions are in `hops` and `hop`; streams are the courier's.
@@ -12,10 +12,10 @@ from typing import Final
 
 import trio
 
-from meshd.chain.courier import Courier
 from meshd.chain.effects import Begin, Compute, Forget, HopEffect, ReadLog, Send
-from meshd.chain.hops import Failed, Held, Hops, Kept, Missing, Outcome, Rows
-from meshd.chain.messages import Ask, ChainMessage, ForEntry, Why
+from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason
+from meshd.chain.streams import SessionStreams
 from meshd.errors import BadTensor, Busy, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Engine, Ran, submitting
 from meshd.vocabulary import NodeId, SessionId
@@ -38,13 +38,13 @@ class Relay:
     ) -> None:
         self._engine = engine
         self._forgotten = forgotten
-        self._hops = Hops(self_id, max_sessions=max_sessions, max_computing=max_computing)
+        self._hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # what ends the computations of a session
         self._effects: deque[HopEffect] = deque()
         self._carrying = False
         self._busy = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._courier: Courier | None = None
+        self._courier: SessionStreams | None = None
 
     @property
     def sessions(self) -> int:
@@ -60,7 +60,9 @@ class Relay:
         """True while this node is a hop of it."""
         return self._hops.entry_of(session) is not None
 
-    async def run(self, courier: Courier, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(
+        self, courier: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Serve until cancelled."""
         self._courier = courier
         async with trio.open_nursery() as nursery:
@@ -91,7 +93,7 @@ class Relay:
         engine = self._engine()
         info = engine.info if engine else None
         self._hops.held = (
-            Held(info.spec.digest, info.layers, info.generation, windows=info.deterministic and info.rewinds)
+            HeldLayers(info.spec.digest, info.layers, info.generation, windows=info.deterministic and info.rewinds)
             if info
             else None
         )
@@ -101,7 +103,7 @@ class Relay:
         self._carry(self._hops.receive(message, source, trio.current_time()))
         self._busy.set()
 
-    def lost(self, session: SessionId, node: NodeId, why: Why, attempt: int | None) -> None:
+    def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
         """The courier cannot reach ``node`` for ``session``."""
         if node == self._hops.entry_of(session):
             self._hops.entry_gone(node, trio.current_time())
@@ -190,21 +192,21 @@ class Relay:
         outcome: Outcome
         try:
             if engine is None:
-                outcome = Failed(Why.STALE, "this node holds no layers any more")
+                outcome = RunFailed(LossReason.STALE, "this node holds no layers any more")
             elif isinstance(job, Compute):
                 outcome = await engine.run(job.run)
             elif isinstance(job, Begin):
                 outcome = Kept(await engine.open(job.opening))
             else:
-                outcome = Rows(await engine.boundary(job.session, job.layers, job.start, job.end))
+                outcome = LoggedRows(await engine.boundary(job.session, job.layers, job.start, job.end))
         except MeshdError as error:
             outcome = _trouble(error)
         return outcome
 
 
-def _trouble(error: MeshdError) -> Missing | Failed:
+def _trouble(error: MeshdError) -> Missing | RunFailed:
     """What an engine's refusal means to a hop."""
     if isinstance(error, NeedRows):
         return Missing(error.have)
-    why = {Busy: Why.FULL, RangeNotHeld: Why.STALE, BadTensor: Why.ROWS}
-    return Failed(next((why[kind] for kind in why if isinstance(error, kind)), Why.ENGINE), error.message)
+    why = {Busy: LossReason.FULL, RangeNotHeld: LossReason.STALE, BadTensor: LossReason.ROWS}
+    return RunFailed(next((why[kind] for kind in why if isinstance(error, kind)), LossReason.ENGINE), error.message)

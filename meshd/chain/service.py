@@ -13,15 +13,15 @@ from typing import Any, Final
 
 import trio
 
-from meshd.chain.courier import Courier
 from meshd.chain.drafts import NgramDrafts
 from meshd.chain.entry import Entry, EntryParts, NewDrafts, Notice
-from meshd.chain.messages import ChainMessage, ForEntry, Need, Step, Why
+from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay
 from meshd.chain.request import Event, GenerationRequest
+from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory
 from meshd.inference.engine import Engine
-from meshd.links.wire import Links, Message, Stream
+from meshd.links.interface import Links, Message, Stream
 from meshd.routing.planner import Planner
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
@@ -81,7 +81,7 @@ class ChainService:
                 drafts=drafts,
             )
         )
-        self._courier = Courier(self_id, links, deliver=self._deliver, lost=self._lost)
+        self._courier = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; started once requests can be taken."""
@@ -151,7 +151,7 @@ class ChainService:
         if not (self._relay.serves(session) or self._entry.serves(session)):
             self._courier.close(session)
 
-    def _lost(self, session: SessionId, node: NodeId, why: Why, attempt: int | None) -> None:
+    def _lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
         self._entry.lost(session, node, why, attempt)
         self._relay.lost(session, node, why, attempt)
 

@@ -17,7 +17,7 @@ Invariants:
 * a request ends at its deadline; without one it ends when nothing was computed for `GenerationRequest.stall_s`. A step that
   waits for an engine which works on other sessions is not stalled;
 * a pause of this process itself is nobody's silence;
-* drafts ride behind the last token of a plain step and count as sent nowhere; what they are worth is `Stepper.take`'s to say;
+* drafts ride behind the last token of a plain step and count as sent nowhere; what they are worth is `StepBuilder.take`'s to say;
 * it ends with exactly one of Finish and Fail, and every node that was ever sent to is told `End`.
 
 Times are monotonic seconds.
@@ -30,18 +30,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.chain.attempts import WINDOW_ROWS, Attempt, Stepper
-from meshd.chain.detours import Detours
 from meshd.chain.drafts import MAX_DRAFTS, Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
-from meshd.chain.evidence import Pulse
-from meshd.chain.messages import Ask, ChainMessage, End, Lost, Need, Opened, Phase, Progress, Reply, Why
-from meshd.chain.opening import ASKED_TOKENS, Opening
-from meshd.chain.patience import HEDGE_S, Patience
-from meshd.chain.recovery import Replicas, Swap, chained
-from meshd.chain.report import Tally
+from meshd.chain.messages import Ask, ChainMessage, End, LossReason, Lost, Need, Opened, Phase, Progress, Reply
+from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
+from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder
+from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, DeadlineExceeded, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice
@@ -109,10 +105,10 @@ class Session:
         self._chunk_rows = chunk_rows
         # Penalties make every row's draw depend on the tokens before it, which a window's rows cannot know.
         self._drafts = None if request.sampling.needs_history else drafts
-        self._stepper = Stepper(session, self_id, request, digest, num_layers)
-        self._detours = Detours(self_id, replicas)
-        self._pulse = Pulse(self_id)
-        self._tally = Tally()
+        self._stepper = StepBuilder(session, self_id, request, digest, num_layers)
+        self._detours = ReplacementPolicy(self_id, replicas)
+        self._pulse = HopLiveness(self_id)
+        self._tally = HopTimings()
         self._tickets: dict[NodeId, int] = {}
         self._ticket = 0
         self._touched: dict[NodeId, None] = {}
@@ -126,13 +122,13 @@ class Session:
         self._prepare_at = now
         self._stuck: _Stuck | None = None
         self._place_by = math.inf  # nodes without a place for the token that is waited for are asked again until then
-        self._opening: Opening | None = None
+        self._opening: PrefixLookup | None = None
         self._warm: frozenset[tuple[NodeId, LayerRange]] = frozenset()
         self._expires = math.inf if request.deadline_s is None else now + request.deadline_s
         self._computed_at = now  # when something was last computed for this request
         self._computed_on: Route = ()  # where the exit computed the most
         self._began = now  # when the token that is waited for was first asked for
-        self._patience = Patience(now)
+        self._patience = HedgeTimer(now)
         self._due = math.inf
 
     # --- what the shell calls -----------------------------------------------------------------------------------------
@@ -200,13 +196,15 @@ class Session:
                 effects = []
         return effects
 
-    def unreachable(self, node: NodeId, why: Why, now: float, *, ticket: int = 0, attempt: int = 0) -> list[Effect]:
+    def unreachable(
+        self, node: NodeId, why: LossReason, now: float, *, ticket: int = 0, attempt: int = 0
+    ) -> list[Effect]:
         """The link to ``node`` broke or could not be made: a watch (``ticket``) or a step (``attempt``) says so."""
         if self.over or (ticket and self._tickets.get(node) != ticket):
             return []
         if attempt and (attempt not in self._attempts or self._attempts[attempt].dead):
             return []
-        if why is Why.REFUSED and node != self.route[0].node_id:
+        if why is LossReason.REFUSED and node != self.route[0].node_id:
             # Perhaps only this node cannot reach it: its neighbour will say. Try another beside it meanwhile.
             self._refused.add(node)
             return self._hedge({node} & self._current.nodes, "reset", now)
@@ -240,7 +238,7 @@ class Session:
             return self._retry(self._stuck, now)
         dead = {node for node in self._live_nodes() if now >= self._pulse.dead_at(node)}
         if dead:
-            return self._lose(dead, Why.SILENT, self._self, now)
+            return self._lose(dead, LossReason.SILENT, self._self, now)
         if self._opening and now >= self._opening.until:
             return self._begin_warm(self._opening, now)
         effects: list[Effect] = []
@@ -407,7 +405,7 @@ class Session:
     def _open(self, route: Route, now: float) -> list[Effect]:
         """Ask every hop at once what it keeps of the prompt: what all of them have is neither sent nor computed."""
         self._number += 1
-        self._opening = Opening(route, now, self._patience.row_s * self._stepper.prompt_len)
+        self._opening = PrefixLookup(route, now, self._patience.row_s * self._stepper.prompt_len)
         self._progress(now)
         asks = [Send(hop.node_id, self._stepper.open(self._number, hop, self._request.tenant)) for hop in route]
         return [*self._watch(route, now), *asks]
@@ -418,7 +416,7 @@ class Session:
             return []
         return self._begin_warm(self._opening, now)
 
-    def _begin_warm(self, opening: Opening, now: float) -> list[Effect]:
+    def _begin_warm(self, opening: PrefixLookup, now: float) -> list[Effect]:
         """What every hop has counts as computed; a newcomer that has less is filled as always."""
         self.cached = self._acked = opening.cached_tokens
         self._warm = frozenset(opening.places)
@@ -496,7 +494,7 @@ class Session:
 
     # --- trouble ------------------------------------------------------------------------------------------------------
 
-    def _lose(self, nodes: set[NodeId], why: Why, reporter: NodeId, now: float) -> list[Effect]:
+    def _lose(self, nodes: set[NodeId], why: LossReason, reporter: NodeId, now: float) -> list[Effect]:
         """``nodes`` are out of every attempt that they were in."""
         self._opening = None
         for node in nodes:
@@ -643,11 +641,11 @@ class Session:
 
 
 _REASONS: Final = {
-    Why.RESET: "reset",
-    Why.REFUSED: "reset",
-    Why.STALE: "reset",
-    Why.ENGINE: "reset",
-    Why.ROWS: "reset",
-    Why.SILENT: "silent",
-    Why.FULL: "full",
+    LossReason.RESET: "reset",
+    LossReason.REFUSED: "reset",
+    LossReason.STALE: "reset",
+    LossReason.ENGINE: "reset",
+    LossReason.ROWS: "reset",
+    LossReason.SILENT: "silent",
+    LossReason.FULL: "full",
 }

@@ -10,22 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from meshd.cli import (
-    admin,
-    ask,
-    bench,
-    dashboard,
-    demo,
-    doctor,
-    identity,
-    keys,
-    models,
-    plan,
-    qspec,
-    service,
-    tables,
-    wait,
-)
+from meshd.cli import ask, bench, control, dashboard, demo, doctor, identity, keys, models, plan, service, tables
 from meshd.errors import UsageError
 
 _OTHER_NAMES: Final = {  # what other servers call a command of ours
@@ -89,16 +74,16 @@ app.command("peers")(tables.peers)
 app.command("hive")(tables.hive)
 app.command("routes", short_help="The routes that this node uses, and their speed.")(tables.routes)
 app.command("status")(tables.status)
-app.command("wait", short_help="Wait until the room is ready.")(wait.wait)
+app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(models.pull)
 app.command("models")(models.models)
 app.command("rm")(models.remove)
-app.command("qspec", short_help="Record anew the answers that nodes are checked with.")(qspec.qspec)
+app.command("qspec", short_help="Record anew the answers that nodes are checked with.")(models.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)
 app.command("plan", short_help="Divide a model among devices that you describe.")(plan.plan)
-app.command("drain")(admin.drain)
-app.command("resume")(admin.resume)
+app.command("drain")(control.drain)
+app.command("resume")(control.resume)
 app.command("doctor")(doctor.doctor)
 app.command("dashboard")(dashboard.dashboard)
 app.add_typer(keys.app, name="key")

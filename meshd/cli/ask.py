@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from meshd.cli.common import Url, connect, text_of, typed
 from meshd.cli.failure import tell
-from meshd.cli.room import Url, connect, text_of, typed
 from meshd.client import Piece, RequestFailed
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 

@@ -22,7 +22,7 @@ import typer
 from rich.table import Table
 
 from meshd.cli.ask import MAX_TOKENS
-from meshd.cli.room import Json, Url, connect, console, everybody
+from meshd.cli.common import Json, Url, connect, console, everybody
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 

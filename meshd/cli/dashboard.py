@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import typer
 
-from meshd.cli.room import Url, api_key, state_dir, urls_of
+from meshd.cli.common import Url, api_key, state_dir, urls_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import Unauthorized
 

@@ -16,13 +16,13 @@ import typer
 from meshd.cli import tables
 from meshd.cli.ask import route_line
 from meshd.cli.chaos.box import Loopback, Struck, boxed
-from meshd.cli.chaos.experiment import Experiment, Load, trace
+from meshd.cli.chaos.experiment import Experiment, Workload, trace
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.chaos.schedule import Plan
+from meshd.cli.chaos.schedule import FaultPlan
 from meshd.cli.chaos.show import Show, summary
+from meshd.cli.common import console, text_of
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.models import ensure
-from meshd.cli.room import console, text_of
 from meshd.errors import LocalError
 from meshd.vocabulary import LayerRange, ModelSpec
 
@@ -183,7 +183,7 @@ def _chaos(
     """Strikes at random, one replica of each range left, under a steady stream from every entry."""
     _say(f"{seconds:g} s of chaos: {', '.join(struck.kinds)}")
     real = not struck.room.model.startswith("hash:")
-    load = Load(
+    load = Workload(
         [prompt, prompt.upper()],
         max_tokens=max_tokens,
         clients=2 if real else 4,
@@ -191,7 +191,7 @@ def _chaos(
         after_s=5.0,
         patience_s=300.0,
     )
-    plan = Plan(seconds, kinds=struck.kinds, settle_s=20.0 if real else 6.0)
+    plan = FaultPlan(seconds, kinds=struck.kinds, settle_s=20.0 if real else 6.0)
     seed = random.SystemRandom().randrange(1 << 16)
     with Show(console, places) as show:
         report = Experiment(struck, places, plan, load, seed=seed, heard=show.heard).run()

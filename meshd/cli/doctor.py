@@ -18,7 +18,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from meshd.cli.room import Json, Url, connect, console
+from meshd.cli.common import Json, Url, connect, console
 from meshd.cli.tables import headline
 from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents, Finding, Probe, span

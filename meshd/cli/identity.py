@@ -6,7 +6,7 @@ import json
 
 import typer
 
-from meshd.cli.room import Json, StateDir, state_dir
+from meshd.cli.common import Json, StateDir, state_dir
 from meshd.errors import LocalError
 from meshd.identity import node_key
 from meshd.identity.state_folder import StateFolder

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from meshd.cli.room import Json, StateDir, state_dir, typed
+from meshd.cli.common import Json, StateDir, state_dir, typed
 from meshd.config import is_there
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey, parse_keys

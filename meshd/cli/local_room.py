@@ -27,7 +27,7 @@ from meshd.errors import LocalError, MeshdError
 
 
 @dataclass(slots=True)
-class Node:
+class LocalNode:
     """One daemon. ``flags`` are its own; addresses stay the same over restarts, as a device's would. ``within`` are the words
     before its command (a namespace to run in)."""
 
@@ -72,7 +72,7 @@ class LocalRoom:
     host: str = "127.0.0.1"
     common: Sequence[str] = ()
     key: str | None = None
-    nodes: dict[str, Node] = field(default_factory=dict)
+    nodes: dict[str, LocalNode] = field(default_factory=dict)
     home: Path = field(default_factory=lambda: Path(tempfile.mkdtemp(prefix="meshd-room-")))
 
     def __enter__(self) -> LocalRoom:
@@ -85,13 +85,13 @@ class LocalRoom:
 
     def add(
         self, name: str, *flags: str, host: str | None = None, join: bool = True, within: Sequence[str] = ()
-    ) -> Node:
+    ) -> LocalNode:
         """Make a node and start it; it joins the first one. A node ``within`` a host of its own has the usual ports."""
         host = host or self.host
         where = f"[{host}]" if ":" in host else host
         ports = (HTTP_PORT, MESH_PORT) if within else free_ports(host, 2)
         http, mesh = (f"{where}:{port}" for port in ports)
-        node = Node(name, self.home / name, http, mesh, list(flags), within)
+        node = LocalNode(name, self.home / name, http, mesh, list(flags), within)
         self._make_home(node)
         if join and self.nodes:
             node.flags += ["--join", next(iter(self.nodes.values())).mesh]
@@ -99,7 +99,7 @@ class LocalRoom:
         self.start(name)
         return node
 
-    def _make_home(self, node: Node) -> None:
+    def _make_home(self, node: LocalNode) -> None:
         node.home.mkdir(parents=True)
         if self.store is not None:
             (node.home / "models").symlink_to(self.store)

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from rich.table import Table
 
-from meshd.cli import qspec
-from meshd.cli.bars import bars
-from meshd.cli.room import Json, StateDir, console, model_name, state_dir
+from meshd.cli.common import Json, StateDir, bars, console, model_name, state_dir
 from meshd.config import layer_range
 from meshd.dtypes import TORCH, file_format
-from meshd.errors import MeshdError
+from meshd.election import service
+from meshd.errors import LocalError, MeshdError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
+from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.manifest import as_dtype, read_manifest
-from meshd.models.store import ModelStore, StoredModel
-from meshd.node import last_range
+from meshd.models.qspec import QspecFile
+from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
 
 
@@ -103,7 +106,7 @@ def remove(
 def _server_of(model: StoredModel, state: Path) -> str | None:
     """The process of the node in ``state``, if it serves the model in any dtype."""
     dtypes = TORCH if model.spec.dtype in TORCH else (model.spec.dtype,)
-    held = any(last_range.read(state, as_dtype(model.spec, dtype).digest) for dtype in dtypes)
+    held = any(service.read_last_range(state, as_dtype(model.spec, dtype).digest) for dtype in dtypes)
     return holder_of(state) if held else None
 
 
@@ -124,13 +127,13 @@ def _pull(name: str, store: ModelStore, layers: LayerRange | None = None) -> Sto
 
     with bars() as progress:
 
-        def record(folder: Path) -> None:
+        def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
-            if qspec.can_record(spec.dtype):
-                qspec.record(folder, progress=progress, draft=store.qspec_draft(spec.digest))
+            if can_record(spec.dtype):
+                record(folder, progress=progress, draft=store.qspec_draft(spec.digest))
 
         quantised = ENGINES["llama"].installed
-        model = fetch(name, store, progress, record, warn=_warn, quantised=quantised, layers=layers)
+        model = fetch(name, store, progress, prove, warn=_warn, quantised=quantised, layers=layers)
     if model.manifest.missing_files:
         _warn(f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and not proven")
     elif layers is None and not model.qspec.is_file():
@@ -162,3 +165,60 @@ def _document(model: StoredModel) -> dict[str, object]:
         "revision": model.manifest.revision or None,
         "path": str(model.path),
     }
+
+
+# --- meshd qspec ------------------------------------------------------------------------------------------------------
+# ``meshd qspec``: record what an honest node computes for the golden prompts, in a process that has the model's engine.
+
+
+def qspec(
+    model: Annotated[str, typer.Argument(help="A name as `meshd models` shows it.")],
+    out: Annotated[Path | None, typer.Option("--out", help="Write there instead of beside the model.")] = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Record a model's qspec again: the results that a node's layers are checked against."""
+    if is_hash_model(model):
+        raise LocalError(f"{model} needs no qspec: every node computes what is expected of it")
+    store = ModelStore.under(state_dir(state))
+    stored = store.get(model_name(model))
+    if not can_record(stored.spec.dtype):
+        raise LocalError(
+            f"the qspec cannot be recorded here: {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
+        )
+    with bars() as progress:
+        path = record(stored.path, out, progress, draft=store.qspec_draft(stored.manifest.spec.digest))
+    found = QspecFile(path, stored.manifest.spec)
+    document = {"model": stored.name, "digest": found.digest, "prompts": len(found.golden), "path": str(path)}
+    typer.echo(json.dumps(document) if as_json else f"{stored.name}: {len(found.golden)} golden prompts in {path}")
+
+
+def can_record(dtype: str) -> bool:
+    """True where the engine of models of that dtype is installed."""
+    return engine_of(dtype).installed
+
+
+def record(
+    folder: Path, out: Path | None = None, progress: Progress = lambda *_: None, *, draft: Path | None = None
+) -> Path:
+    """Record in a child process; the file. ``progress`` hears of the model's bytes. What an interrupted recording has so far
+    stays in ``draft``, for the next one. LocalError with the child's last words."""
+    size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
+    command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
+    if out is not None:
+        command += ["--out", str(out)]
+    elif draft is not None:  # on the store's disk, so that it can be renamed into place
+        command += ["--draft", str(draft)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as child:  # noqa: S603  no shell, our own module
+        if child.stdout is None or child.stderr is None:
+            raise LocalError("recording the qspec did not start")
+        for line in child.stdout:
+            done, _, total = line.partition(" ")
+            if done.isdigit() and total.strip().isdigit():
+                progress("qspec", int(done) * size // int(total), size)
+        said = child.stderr.read().strip().splitlines()
+    if draft is not None and child.returncode in (0, 1):  # done, or refused: the next one would be, too
+        shutil.rmtree(draft.parent, ignore_errors=True)
+    if child.returncode != 0:
+        raise LocalError(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
+    return out if out is not None else folder / QSPEC_FILE

@@ -11,13 +11,13 @@ import typer
 from rich.table import Table
 
 from meshd import device, user_text
+from meshd.cli.common import Json, connect, console, everybody
 from meshd.cli.models import ensure
-from meshd.cli.room import Json, connect, console, everybody
-from meshd.election.capacity import MOST_MB, Device, measured_capacity_mb, sane_ms
-from meshd.election.elect import WHY_WORDS, assign, smallest_layer_mb
-from meshd.election.plan import Plan
+from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
+from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms
+from meshd.election.plan import RoomPlan
 from meshd.election.plan import plan as plan_room
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
@@ -53,11 +53,11 @@ def elect(
     with connect([seed], timeout_s=10, flag="--seed") as room:
         model = room.get("/mesh/model")
         spec = spec_of(model)
-        settings = Settings(stride=min(filter(None, model.get("boundaries", ())), default=1))
+        settings = ElectionSettings(stride=min(filter(None, model.get("boundaries", ())), default=1))
         if not 0 < spec.num_layers == len(spec.layer_bytes):
             raise LocalError(f"{seed}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?")
         document = room.get("/mesh/peers")
-    devices = [*devices_of(everybody(document), spec.digest), Device(_ME, capacity_mb, sane_ms(0))]
+    devices = [*devices_of(everybody(document), spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_ME]
     if decision.layers is None:
         need_mb = smallest_layer_mb(spec, settings)
@@ -100,7 +100,9 @@ def plan(
     spec, store = ensure(model)
     stride = ModelStore(store).get(spec.name).stride if store is not None else 1
     gone = without - 1 if without is not None else None
-    found = plan_room(spec, capacities, Settings(kv_reserve=kv_reserve, stride=stride), speeds=relative, without=gone)
+    found = plan_room(
+        spec, capacities, ElectionSettings(kv_reserve=kv_reserve, stride=stride), speeds=relative, without=gone
+    )
     if as_json:
         typer.echo(json.dumps({**_document(spec, found), "without": without}, indent=2))
     else:
@@ -130,7 +132,7 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
     )
 
 
-def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Device]:
+def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Participant]:
     """The devices of ``/mesh/peers`` that hold or may hold layers of this model."""
     found = []
     for peer in peers:
@@ -139,7 +141,7 @@ def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Device]:
         held = peer["layers"] or (peer["loading"] or {}).get("layers")
         layers = LayerRange(*held) if held else None
         if layers is not None or peer["state"] == "alive":
-            found.append(Device(peer["node_id"], peer["capacity_mb"] or 0, sane_ms(peer["layer_ms"] or 0), layers))
+            found.append(Participant(peer["node_id"], peer["capacity_mb"] or 0, sane_ms(peer["layer_ms"] or 0), layers))
     return found
 
 
@@ -160,7 +162,7 @@ def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[
     return numbers
 
 
-def _document(spec: ModelSpec, found: Plan) -> dict[str, Any]:
+def _document(spec: ModelSpec, found: RoomPlan) -> dict[str, Any]:
     return {
         "model": spec.name,
         "num_layers": spec.num_layers,
@@ -182,11 +184,11 @@ def _document(spec: ModelSpec, found: Plan) -> dict[str, Any]:
     }
 
 
-def _short(found: Plan) -> str:
+def _short(found: RoomPlan) -> str:
     return f"layers {', '.join(map(str, found.missing))} are missing: {found.short_mb} MB short"
 
 
-def _draw(spec: ModelSpec, found: Plan) -> None:
+def _draw(spec: ModelSpec, found: RoomPlan) -> None:
     table = Table(box=None, pad_edge=False)
     for heading in ("node", "MB", "layers", "weights", "why", ""):
         table.add_column(heading)

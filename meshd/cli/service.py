@@ -23,7 +23,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli.room import Json, StateDir
+from meshd.cli.common import Json, StateDir
 from meshd.config import default_state_dir
 from meshd.errors import LocalError
 from meshd.fleet.device import boot_files

@@ -11,7 +11,7 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.cli.room import Json, Url, Watch, connect, everybody, show
+from meshd.cli.common import Json, Url, Watch, connect, everybody, show
 from meshd.doctor.layers import absent, summary
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}

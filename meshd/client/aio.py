@@ -15,10 +15,9 @@ from typing import Any
 import anyio
 import httpx
 
-from meshd.client.answer import SILENCE_S, Answer, Patience, Piece, Post, Race
+from meshd.client.answer import SILENCE_S, Answer, Message, Patience, Piece, Post, Race, Turn
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
-from meshd.client.talk import Message, Turn
 
 
 class AsyncClient:

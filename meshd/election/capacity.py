@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
 from meshd.vocabulary import MB, Advert, LayerRange, ModelSpec, NodeId
 
@@ -28,17 +28,17 @@ def measured_capacity_mb(available_mb: float, runtime_mb: int = RUNTIME_MB) -> i
     return max(0, math.floor(sane_mb(available_mb) - runtime_mb - HEADROOM_MB))
 
 
-def weight_budget(capacity_mb: float, settings: Settings) -> int:
+def weight_budget(capacity_mb: float, settings: ElectionSettings) -> int:
     """Bytes of weights that this capacity allows: the rest is KV."""
     return math.floor(sane_mb(capacity_mb) * MB * min(max(1.0 - settings.kv_reserve, 0.0), 1.0))
 
 
-def lane_budget(capacity_mb: float, settings: Settings) -> int:
+def lane_budget(capacity_mb: float, settings: ElectionSettings) -> int:
     """A whole model of at most this many bytes is taken whole."""
     return math.floor(sane_mb(capacity_mb) * MB * min(max(settings.lane_fraction, 0.0), 1.0))
 
 
-def capacity_for(weight_bytes: int, settings: Settings) -> int:
+def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
     """The smallest capacity in whole MB whose weight budget holds so many bytes."""
     share = min(max(1.0 - settings.kv_reserve, 0.01), 1.0)
     capacity_mb = math.ceil(weight_bytes / share / MB)
@@ -48,7 +48,7 @@ def capacity_for(weight_bytes: int, settings: Settings) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Device:
+class Participant:
     """A node as an election sees it. ``layers`` is what it holds or is taking; None: free."""
 
     node_id: NodeId
@@ -57,11 +57,11 @@ class Device:
     layers: LayerRange | None = None
 
     @classmethod
-    def of(cls, advert: Advert) -> Device:
+    def of(cls, advert: Advert) -> Participant:
         return cls(advert.node_id, advert.capability.capacity_mb, sane_ms(advert.capability.layer_ms_1), advert.layers)
 
 
-def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: Settings) -> None:
+def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
     """Raises DoesNotFit, by how many MB, for a range that the budget does not hold."""
     if layers.end > spec.num_layers:
         raise DoesNotFit(f"layers {layers} cannot be: {spec.name} has {spec.num_layers} layers (--layers)")

@@ -13,19 +13,113 @@ only to offer less, which gives the rest up, so here too the promise comes first
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
-from meshd.election.capacity import Device, Sizes, weight_budget
-from meshd.election.claims import Claim, ClaimBook
-from meshd.election.coverage import counts
-from meshd.election.elect import Decision, assign
-from meshd.election.holds import Grants, HoldAnswer, HoldRequest, whom_to_ask
+from meshd.election.assign import Decision, assign, counts, order
+from meshd.election.capacity import Participant, Sizes, weight_budget
+from meshd.election.claims import Claim, ClaimBook, Grants, HoldAnswer, HoldRequest, whom_to_ask
 from meshd.election.rebalance import Move, best_move, still_worth
-from meshd.election.settings import Settings
-from meshd.election.view import RoomView, Watch
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId
+from meshd.election.settings import ElectionSettings
+from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
+
+# --- the room as the elector sees it ----------------------------------------------------------------------------------
+# What one node's elector sees of the room: adverts, and what changed when.
+#
+# Owns the two clocks that adverts alone do not tell: how long a free node has claimed nothing (then it is not waited for), and
+# how long a load has stood still (then it no longer counts).
+
+
+@dataclass(frozen=True, slots=True)
+class RoomView:
+    """Adverts of everybody alive or suspect, this node's own among them; who is admitted here; who is suspect."""
+
+    adverts: tuple[Advert, ...]
+    admitted: frozenset[NodeId] = frozenset()
+    suspects: frozenset[NodeId] = frozenset()
+
+
+class ViewHistory:
+    """The newest `RoomView` of one model, with its history."""
+
+    def __init__(self, me: NodeId, digest: str, settings: ElectionSettings) -> None:
+        self._me, self._digest, self._settings = me, digest, settings
+        self._adverts: dict[NodeId, Advert] = {}
+        self._admitted: frozenset[NodeId] = frozenset()
+        self._free_since: dict[NodeId, float] = {}
+        self._load_since: dict[NodeId, tuple[Loading, float]] = {}
+        self.mine: Advert | None = None
+        self.suspects: frozenset[NodeId] = frozenset()
+
+    def see(self, view: RoomView, now: float) -> bool:
+        """Take over a view. True when somebody came, went or (somebody else) changed range."""
+        before = {key: advert.layers for key, advert in self._adverts.items()}
+        was_known = self.mine is not None
+        self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
+        self._adverts = {
+            a.node_id: a
+            for a in view.adverts
+            if a.node_id != self._me and a.digest in ("", self._digest) and not a.draining
+        }
+        self._admitted, self.suspects = view.admitted, view.suspects
+        free = [key for key, a in self._adverts.items() if a.layers is None and a.loading is None]
+        self._free_since = {key: self._free_since.get(key, now) for key in free}
+        loads = {key: a.loading for key, a in self._adverts.items() if a.loading is not None}
+        self._load_since = {
+            key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
+            for key, loading in loads.items()
+        }
+        return was_known != (self.mine is not None) or before != {
+            key: advert.layers for key, advert in self._adverts.items()
+        }
+
+    @property
+    def present(self) -> frozenset[NodeId]:
+        return frozenset(self._adverts)
+
+    def device(self, layers: LayerRange | None) -> Participant:
+        """This node as a device that holds ``layers``."""
+        assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
+        return replace(Participant.of(self.mine), layers=layers)
+
+    def replicas(self) -> dict[NodeId, LayerRange]:
+        """Admitted peers beyond suspicion and what they hold."""
+        return {
+            key: a.layers
+            for key, a in sorted(self._adverts.items())
+            if a.layers is not None and a.digest == self._digest and key in self._admitted and key not in self.suspects
+        }
+
+    def served(self) -> list[LayerRange]:
+        """What the others hold now, proven here or not."""
+        return [a.layers for a in self._adverts.values() if a.layers is not None and a.digest == self._digest]
+
+    def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
+        """The room without this node, as it will be: ranges held, being loaded, and claimed by whoever outranks this node."""
+        claimed = {claim.node_id: claim for claim in claims}
+        mine = (not started, moving, *order(self.device(None), self._settings))
+        found: list[Participant] = []
+        for key, advert in sorted(self._adverts.items()):
+            device = replace(Participant.of(advert), layers=self._loading(key, now) or advert.layers)
+            claim = claimed.get(key)
+            if claim is not None:
+                theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
+                if theirs < mine and claim.layers is not None:
+                    device = replace(device, layers=claim.layers)
+            elif device.layers is None and now - self._free_since.get(key, now) >= self._settings.idle_s:
+                continue
+            found.append(device)
+        return found
+
+    def _loading(self, key: NodeId, now: float) -> LayerRange | None:
+        loading, since = self._load_since.get(key, (None, now))
+        if loading is None or loading.stage == "claimed" or now - since >= self._settings.stalled_s:
+            return None
+        return loading.layers
+
+
+# --- the elector ------------------------------------------------------------------------------------------------------
 
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
@@ -104,7 +198,7 @@ class Elector:
         self,
         me: NodeId,
         spec: ModelSpec,
-        settings: Settings,
+        settings: ElectionSettings,
         *,
         rng: Random,
         now: float,
@@ -119,7 +213,7 @@ class Elector:
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
         self._claims, self._grants = ClaimBook(settings), Grants(settings.hold_s)
-        self._watch = Watch(me, spec.digest, settings)
+        self._watch = ViewHistory(me, spec.digest, settings)
         self._settled_at = now if pinned else now + settings.settle_s
         self._consider_at = self._settled_at
         self._cool_at = now
@@ -274,7 +368,7 @@ class Elector:
             return Decision(self._resume, "resume")
         return assign(self._spec, [*others, self._watch.device(None)], self._settings)[self.me]
 
-    def _useful(self, layers: LayerRange, others: Iterable[Device]) -> bool:
+    def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
         """Fits, and fills something missing if anything is."""
         budget = weight_budget(self._watch.device(None).capacity_mb, self._settings)
         if layers.end > self._sizes.num_layers or self._sizes.bytes(layers.start, layers.end) > budget:
@@ -301,7 +395,7 @@ class Elector:
         held = [self.held] if self.held is not None else []
         return 0 not in counts([*self._watch.served(), *held], self._sizes.num_layers)
 
-    def _others(self, now: float) -> list[Device]:
+    def _others(self, now: float) -> list[Participant]:
         task = self._task
         started = task is not None and task.progress > 0.0
         claims = self._claims.standing(self._spec.digest, self._watch.present, self._watch.suspects, now)

@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from meshd.election.capacity import Device, Sizes, capacity_for, sane_ms
-from meshd.election.coverage import counts, runs_at_most
-from meshd.election.elect import Decision, assign
-from meshd.election.settings import Settings
+from meshd.election.assign import Decision, assign, counts, runs_at_most
+from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms
+from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 
@@ -29,7 +28,7 @@ class Seat:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RoomPlan:
     """``single``: layers that one device alone holds."""
 
     seats: tuple[Seat, ...]
@@ -45,17 +44,19 @@ class Plan:
 def plan(
     spec: ModelSpec,
     capacities_mb: Sequence[float],
-    settings: Settings,
+    settings: ElectionSettings,
     *,
     speeds: Sequence[float] = (),
     without: int | None = None,
-) -> Plan:
+) -> RoomPlan:
     """Who holds what if these devices start in the same instant. ``speeds`` are relative, 1 by default.
 
     ``without``: the same seats after that device is gone for good and nobody has moved yet.
     """
     devices = [
-        Device(NodeId(f"{i:032x}"), capacity, sane_ms(1.0 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1.0))
+        Participant(
+            NodeId(f"{i:032x}"), capacity, sane_ms(1.0 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1.0)
+        )
         for i, capacity in enumerate(capacities_mb)
     ]
     decisions = assign(spec, devices, settings)
@@ -67,15 +68,15 @@ def plan(
     replicas = counts(held, spec.num_layers)
     missing = runs_at_most(replicas, 0)
     single = runs_at_most([abs(count - 1) for count in replicas], 0)
-    return Plan(tuple(seats), tuple(missing), tuple(single), short_mb(sizes, missing, settings))
+    return RoomPlan(tuple(seats), tuple(missing), tuple(single), short_mb(sizes, missing, settings))
 
 
-def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: Settings) -> int:
+def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSettings) -> int:
     """The capacity in MB that would hold the missing ranges, each on a device of its own."""
     return sum(capacity_for(sizes.bytes(gap.start, gap.end), settings) for gap in missing)
 
 
-def _seat(sizes: Sizes, index: int, device: Device, decision: Decision) -> Seat:
+def _seat(sizes: Sizes, index: int, device: Participant, decision: Decision) -> Seat:
     layers = decision.layers
     weight_mb = sizes.bytes(layers.start, layers.end) / MB if layers else 0.0
     return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb)

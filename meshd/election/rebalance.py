@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from meshd.election.capacity import RUNTIME_MB, Device, Sizes, lane_budget, sane_mb, weight_budget
-from meshd.election.coverage import boundaries, counts, deficit, share, throughput
-from meshd.election.settings import Settings
+from meshd.election.assign import boundaries, counts, deficit, share, throughput
+from meshd.election.capacity import RUNTIME_MB, Participant, Sizes, lane_budget, sane_mb, weight_budget
+from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import MB, LayerRange
 
 
@@ -45,9 +45,9 @@ class _Worth:
 
 def best_move(
     sizes: Sizes,
-    mine: Device,
-    others: Sequence[Device],
-    settings: Settings,
+    mine: Participant,
+    others: Sequence[Participant],
+    settings: ElectionSettings,
     *,
     cooled: bool,
     answers: bool = False,
@@ -62,9 +62,9 @@ def best_move(
 
 def still_worth(
     sizes: Sizes,
-    mine: Device,
-    others: Sequence[Device],
-    settings: Settings,
+    mine: Participant,
+    others: Sequence[Participant],
+    settings: ElectionSettings,
     layers: LayerRange,
     *,
     answers: bool = False,
@@ -80,9 +80,9 @@ class _View:
     def __init__(
         self,
         sizes: Sizes,
-        mine: Device,
-        others: Sequence[Device],
-        settings: Settings,
+        mine: Participant,
+        others: Sequence[Participant],
+        settings: ElectionSettings,
         *,
         answers: bool,
         loaded: LayerRange | None,
@@ -197,7 +197,7 @@ class _View:
         slowest_after = min(after[i] + (new_share if i in new else 0) for i in layers)
         return slowest_after / slowest_before if slowest_before else 0.0
 
-    def _pair_gain(self, new: LayerRange, other: Device) -> float:
+    def _pair_gain(self, new: LayerRange, other: Participant) -> float:
         """The speed-up if this node grows into a neighbour, which then gives up what both hold."""
         if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
             return 0.0

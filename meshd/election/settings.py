@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class ElectionSettings:
     """Defaults are those of ``meshd start``. Times in seconds."""
 
     target_replicas: int = 2

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from meshd.fleet.hosts import Device
-from meshd.fleet.ledger import Entry
+from meshd.fleet.ledger import LedgerEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class Disk:
     macs: tuple[str, ...] = ()
 
 
-def clones(found: Mapping[Device, Disk], known: Sequence[Entry]) -> dict[Device, str]:
+def clones(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, str]:
     """Devices that need a new identity, and whose they hold.
 
     Whom the ledger knows with that key keeps it; among new devices the first does.
@@ -29,12 +29,14 @@ def clones(found: Mapping[Device, Disk], known: Sequence[Entry]) -> dict[Device,
     return {device: str(owner) for device, owner, same in _held_elsewhere(found, known) if not same}
 
 
-def moved(found: Mapping[Device, Disk], known: Sequence[Entry]) -> dict[Device, Device]:
+def moved(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, Device]:
     """Devices that are known under another name or address, and under which."""
     return {device: owner for device, owner, same in _held_elsewhere(found, known) if same}
 
 
-def _held_elsewhere(found: Mapping[Device, Disk], known: Sequence[Entry]) -> Iterator[tuple[Device, Device, bool]]:
+def _held_elsewhere(
+    found: Mapping[Device, Disk], known: Sequence[LedgerEntry]
+) -> Iterator[tuple[Device, Device, bool]]:
     """Devices whose key another one holds already, which, and whether both are one machine."""
     owners = {entry.identity: (entry.device, entry.macs) for entry in reversed(known) if entry.identity}
     for device, disk in found.items():

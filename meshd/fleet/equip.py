@@ -21,7 +21,7 @@ from meshd.fleet.clones import Disk, clones, moved
 from meshd.fleet.device.environments import ENGINE_NAMES
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device, settings_of
-from meshd.fleet.ledger import Entry, Ledger
+from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.llama_builds import LlamaBuilds
 from meshd.fleet.preparations import Preparation, preparations
 from meshd.fleet.ssh import DeviceFailed
@@ -52,7 +52,7 @@ class Wish:
 
 
 @dataclass(slots=True)
-class Plan:
+class DevicePlan:
     """What is known of one device before anything is changed."""
 
     facts: dict[str, Any]
@@ -73,7 +73,7 @@ class Plan:
 
 
 @dataclass(slots=True)
-class Room:
+class RoomFacts:
     """What the devices that run tell those that follow."""
 
     seeds: list[str] = field(default_factory=list)  # mesh addresses
@@ -109,8 +109,8 @@ class Equipping:
 
     def __init__(self, fleet: Fleet, guides: Sequence[Worker], wish: Wish, cargo: Cargo, place: Path) -> None:
         self.fleet, self.guides, self.wish, self.cargo = fleet, guides, wish, cargo
-        self.plans: dict[Device, Plan] = {}
-        self.room = Room()
+        self.plans: dict[Device, DevicePlan] = {}
+        self.room = RoomFacts()
         self._turn = threading.Lock()
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
@@ -146,7 +146,7 @@ class Equipping:
         worker.doing("looking")
         answer = worker.ask("facts", preparations=[step.json() for step in self._preparations(worker.device)])
         facts = answer["facts"]
-        self.plans[worker.device] = Plan(facts, answer["preparations"], dirty=facts["untold"])
+        self.plans[worker.device] = DevicePlan(facts, answer["preparations"], dirty=facts["untold"])
 
     def _find_clones(self) -> None:
         ledger, well = self.fleet.ledger, {worker.device: worker for worker in self.fleet.well}
@@ -274,7 +274,7 @@ class Equipping:
         layers = seen["status"]["layers"]
         worker.doing(f"serves {'..'.join(map(str, layers)) if layers else 'no layers'}")
 
-    def _give_key(self, worker: Worker, plan: Plan) -> None:
+    def _give_key(self, worker: Worker, plan: DevicePlan) -> None:
         """The ledger's ring, else the device's own, else a new one; whoever comes first decides for all."""
         ledger = self.fleet.ledger
         with self._turn:
@@ -286,7 +286,7 @@ class Equipping:
         worker.did("replaced the mesh key" if plan.facts["key"] else "wrote the mesh key")
         plan.dirty = True
 
-    def _give_settings(self, worker: Worker, plan: Plan) -> None:
+    def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
         if not plan.facts["config"]:
             plan.text = self._settings(worker.device, "")  # whom to join: those that run by now
         if plan.facts["config"] != plan.text:
@@ -294,7 +294,7 @@ class Equipping:
             worker.did("wrote meshd.toml")
             plan.dirty = True
 
-    def _bring_up(self, worker: Worker, plan: Plan) -> dict[str, Any]:
+    def _bring_up(self, worker: Worker, plan: DevicePlan) -> dict[str, Any]:
         """What it says of itself once it serves and another node has admitted it."""
         version, others = self.cargo.version, [*self.fleet.workers, *self.guides]
         before = None
@@ -315,7 +315,7 @@ class Equipping:
         rolling.wait_until_admitted(worker, others, seen, self.fleet.wait_s)
         return seen
 
-    def _suggest_range(self, worker: Worker, plan: Plan) -> None:
+    def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:
         """Where a new device starts: what the live room's election says, else in turn what others hold.
 
         It is written as the range that the device held last, so the device stays free to move when the room needs it elsewhere.
@@ -412,5 +412,5 @@ def remember(ledger: Ledger, worker: Worker) -> None:
     """Note a device that serves."""
     facts = worker.outcome.facts
     disk = _disk(worker.ask("facts", preparations=[])["facts"])
-    ledger.put(Entry(worker.device, facts["node_id"], facts["name"], disk.identity, disk.macs))
+    ledger.put(LedgerEntry(worker.device, facts["node_id"], facts["name"], disk.identity, disk.macs))
     ledger.save()

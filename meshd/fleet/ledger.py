@@ -49,7 +49,7 @@ def alone(folder: Path) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class LedgerEntry:
     """A device and who it was when it was last seen. ``identity``: the hash of its node key, to notice a cloned disk; ``macs``
     tell the machine under another address from one."""
 
@@ -65,7 +65,7 @@ class Ledger:
     """The folder's content; `save` after a change. ``flags``: what all devices were told, until they are told otherwise."""
 
     folder: Path
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[LedgerEntry] = field(default_factory=list)
     flags: str = ""
 
     @classmethod
@@ -85,10 +85,10 @@ class Ledger:
     def devices(self) -> list[Device]:
         return [entry.device for entry in self.entries]
 
-    def entry(self, device: Device) -> Entry:
-        return next((entry for entry in self.entries if entry.device.where == device.where), Entry(device))
+    def entry(self, device: Device) -> LedgerEntry:
+        return next((entry for entry in self.entries if entry.device.where == device.where), LedgerEntry(device))
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: LedgerEntry) -> None:
         """Add or replace, keeping the order in which devices came."""
         where = entry.device.where
         if any(known.device.where == where for known in self.entries):
@@ -136,8 +136,8 @@ class Ledger:
             raise LocalError(str(trouble)) from None
 
 
-def _entry(item: dict[str, Any]) -> Entry:
+def _entry(item: dict[str, Any]) -> LedgerEntry:
     known = dict(item["device"])
     device = Device(**{**known, "flags": tuple(known["flags"])})
     macs = tuple(map(str, item.get("macs", ())))  # a ledger of an earlier version has none
-    return Entry(device, str(item["node_id"]), str(item["name"]), str(item["identity"]), macs)
+    return LedgerEntry(device, str(item["node_id"]), str(item["name"]), str(item["identity"]), macs)

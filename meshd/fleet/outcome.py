@@ -34,7 +34,7 @@ class Outcome:
         }
 
 
-class Progress:
+class ProgressTable:
     """Tells, from any thread, what each device is doing: a table that is redrawn on a terminal, else a line each time."""
 
     def __init__(self, outcomes: list[Outcome], stream: TextIO | None = None) -> None:

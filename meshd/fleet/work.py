@@ -12,7 +12,7 @@ from typing import Any, Final
 from meshd.errors import LocalError
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
-from meshd.fleet.outcome import Outcome, Progress
+from meshd.fleet.outcome import Outcome, ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
 
 LOOK_EVERY_S: Final = 0.5
@@ -26,7 +26,7 @@ class Worker:
     device: Device
     asker: Asker
     outcome: Outcome
-    progress: Progress
+    progress: ProgressTable
 
     def ask(self, do: str, **request: Any) -> dict[str, Any]:
         return self.asker.ask(do, **request)
@@ -51,7 +51,7 @@ class Fleet:
         wait_s: float = 600.0,
     ) -> None:
         self.outcomes = [Outcome(device) for device in devices]
-        progress = Progress(self.outcomes)
+        progress = ProgressTable(self.outcomes)
         self.workers = [Worker(outcome.device, ask(outcome.device), outcome, progress) for outcome in self.outcomes]
         self.ledger, self.parallel, self.wait_s = ledger, parallel, wait_s
 

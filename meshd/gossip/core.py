@@ -19,23 +19,17 @@ from random import Random
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import health_wire, wire
-from meshd.gossip.asking import Asking
-from meshd.gossip.defence import Defence
-from meshd.gossip.detector import SwimDetector
-from meshd.gossip.effects import Changed, Effect, Event, Exchange
-from meshd.gossip.member import Record
-from meshd.gossip.membership import Rank
-from meshd.gossip.owner import Owner
-from meshd.gossip.pushpull import PushPull
-from meshd.gossip.room import Room
-from meshd.gossip.roster import Roster
-from meshd.gossip.seeking import Seeker
+from meshd.gossip import messages
+from meshd.gossip.dissemination import AdvertRequests, PushPull, Spreader
+from meshd.gossip.failure_detector import SwimDetector
+from meshd.gossip.member import Rank, Record
+from meshd.gossip.membership import MemberTable
+from meshd.gossip.messages import Accusation, Datagram, Jam, Kind, Rumour, Sign, SignedAdvert, Verify
+from meshd.gossip.refutation import LocalAdvert, Refutation
+from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
-from meshd.gossip.spreading import Spreader
-from meshd.gossip.statement import Sign, Verify
-from meshd.gossip.window import WindowDetector
-from meshd.gossip.wire import Accusation, Datagram, Jam, Kind, Rumour, Word
+from meshd.gossip.state import Changed, Effect, Event, Exchange, GossipState
+from meshd.gossip.window_detector import WindowDetector
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
 
 
@@ -54,18 +48,18 @@ class GossipCore:
     ) -> None:
         self.settings = settings
         self.node_id = advert.node_id
-        self._room = Room(advert.node_id, settings, rng, now)
-        self._owner = Owner(self._room, advert, sign, now)
+        self._room = GossipState(advert.node_id, settings, rng, now)
+        self._owner = LocalAdvert(self._room, advert, sign, now)
         self._detector: SwimDetector | WindowDetector
-        self._roster = Roster(self._room, verify, joined=self._joined, accused=self._accused)
+        self._roster = MemberTable(self._room, verify, joined=self._joined, accused=self._accused)
         if settings.detector == "swim":
             self._detector = SwimDetector(self._room, self._accuse)
         else:
             self._detector = WindowDetector(self._room, self._roster.judged)
         self._pushpull = PushPull(self._room, self._owner, self._roster, verify)
-        self._asking = Asking(self._room)
-        self._defence = Defence(self._room, self._owner)
-        self._seeker = Seeker(self._room, self._defence)
+        self._asking = AdvertRequests(self._room)
+        self._defence = Refutation(self._room, self._owner)
+        self._seeker = SeedDialer(self._room, self._defence)
         self._spreader = Spreader(self._room)
         self._health = Health()
         self._detector.start(now)
@@ -146,7 +140,7 @@ class GossipCore:
         self._room.set_health(health, now)
         own = self._room.own_health(now)
         if flipped and own is not None:
-            self._room.rumours.add(self.node_id, "jam", wire.pack_jam(own))
+            self._room.rumours.add(self.node_id, "jam", messages.pack_jam(own))
         return self._done(now)
 
     def leave(self, now: float) -> list[Effect]:
@@ -272,11 +266,11 @@ class GossipCore:
 
     def receive(self, payload: bytes, sender: NodeId, source: Endpoint, now: float) -> list[Effect]:
         """One opened datagram. Raises BadDatagram if it cannot be read; nothing has changed then."""
-        datagram = wire.decode_untrusted(payload)
+        datagram = messages.datagram_untrusted(payload)
         self._enter(now)
         if sender == self.node_id:
             return self._done(now)
-        if not wire.understands(datagram.wire):
+        if not messages.understands(datagram.wire):
             self._asking.foreign(datagram.wire, sender, source, now)
             self._room.effects.append(Changed())
             return self._done(now)
@@ -320,7 +314,7 @@ class GossipCore:
 
     def _rumour(self, rumour: Rumour, source: Endpoint, now: float) -> None:
         match rumour:
-            case Word():
+            case SignedAdvert():
                 self._word(rumour, source, now)
             case Accusation() if rumour.subject == self.node_id:
                 self._defence.answer(rumour, source, now)
@@ -329,7 +323,7 @@ class GossipCore:
             case Jam():
                 self._jam(rumour, now)
 
-    def _word(self, word: Word, source: Endpoint, now: float) -> None:
+    def _word(self, word: SignedAdvert, source: Endpoint, now: float) -> None:
         try:
             record = self._pushpull.learn(word, now)
         except BadDatagram:
@@ -354,7 +348,7 @@ class GossipCore:
             return
         self._room.effects.append(Changed())
         if record.health.jammed != jammed:
-            packed = wire.pack_jam(health_wire.head(record.node_id, jam.record.age_s) + record.health_body)
+            packed = messages.pack_jam(messages.head(record.node_id, jam.record.age_s) + record.health_body)
             self._room.rumours.add(record.node_id, "jam", packed)
 
     def _via(self, *endpoints: Endpoint) -> str:

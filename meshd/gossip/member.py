@@ -7,14 +7,137 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from math import log
+from typing import Final
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import advert_wire, wire
-from meshd.gossip.membership import Belief, Rank
-from meshd.gossip.statement import short_hash
-from meshd.gossip.suspicion import Suspicion
+from meshd.gossip import messages
+from meshd.gossip.messages import MAX_JUMP, Accusation, Statement, short_hash
+from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
+
+# --- merging beliefs --------------------------------------------------------------------------------------------------
+# What may be believed of one member, and how beliefs merge.
+#
+# A `Belief` is a point of a lattice: runs are ordered by epoch, within a run by incarnation, within an incarnation alive <
+# suspect < dead < left. `merge` is the least upper bound: commutative, associative, idempotent, monotone, so it does not matter
+# in which order, how often or by which way evidence arrives; only a statement of a higher incarnation, which only its owner can
+# sign, lifts an accusation. Nothing here knows time, packets or who asks.
+
+MAX_ACCUSERS: Final = 8  # the lowest ids are kept: a cap that is itself a lattice
+
+
+class Rank(IntEnum):
+    """The states of one incarnation, weakest first."""
+
+    ALIVE = 0
+    SUSPECT = 1
+    DEAD = 2
+    LEFT = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Belief:
+    """The strongest evidence there is, and the newest statement (which may be older than an accusation)."""
+
+    epoch: int
+    incarnation: int
+    rank: Rank
+    accusers: tuple[NodeId, ...] = ()  # of exactly this epoch and incarnation; sorted
+    statement: Statement | None = None
+
+    @property
+    def standing(self) -> tuple[int, int, Rank]:
+        """What evidence is compared by."""
+        return (self.epoch, self.incarnation, self.rank)
+
+    @property
+    def live(self) -> bool:
+        """Alive or suspect: still counted, probed and talked to."""
+        return self.rank <= Rank.SUSPECT
+
+
+def from_statement(statement: Statement) -> Belief:
+    """What a (checked) statement is evidence of."""
+    rank = Rank.LEFT if statement.left else Rank.ALIVE
+    return Belief(statement.epoch, statement.incarnation, rank, statement=statement)
+
+
+def from_accusation(a: Accusation) -> Belief:
+    """What an accusation is evidence of."""
+    return Belief(a.epoch, a.incarnation, Rank.DEAD if a.dead else Rank.SUSPECT, (a.accuser,))
+
+
+def can_have_said(incarnation: int, known: int) -> bool:
+    """Whether a node of whose words ``known`` is the newest incarnation we know can have come to ``incarnation``.
+
+    Incarnations rise by one, so a jump to half of all there are is invented. Were it believed, the subject's answer, which has
+    to be higher, would leave the numbers that are read, soon or at once. All judge alike: what others believe, it answers.
+    """
+    return incarnation <= known or incarnation < MAX_JUMP
+
+
+def merge(a: Belief, b: Belief) -> Belief:
+    """The least belief at least as strong as both."""
+    strong, weak = (a, b) if a.standing >= b.standing else (b, a)
+    accusers = strong.accusers
+    if (strong.epoch, strong.incarnation) == (weak.epoch, weak.incarnation) and weak.accusers:
+        accusers = tuple(sorted({*strong.accusers, *weak.accusers}))[:MAX_ACCUSERS]
+    return replace(strong, accusers=accusers, statement=_newer(a.statement, b.statement))
+
+
+def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
+    if a is None or b is None:
+        return a or b
+    # Two statements of one version exist only where two devices share a key; the bytes break the tie alike everywhere.
+    return a if (a.version, a.encoded) >= (b.version, b.encoded) else b
+
+
+# --- suspicion --------------------------------------------------------------------------------------------------------
+# How long a suspect has to answer (Lifeguard): long on one word, short when others say the same.
+#
+# Pure arithmetic on stored times. A suspicion is of one incarnation; a new one gets a new suspicion.
+
+_FLAPS_FREE = 1.0
+_FLAP_STEP = 0.5
+_FLAP_MOST = 3.0
+
+
+@dataclass(slots=True)
+class Suspicion:
+    """Runs from ``started``; between ``longest_s`` with no and ``shortest_s`` with ``wanted`` confirmations."""
+
+    incarnation: int
+    started: float
+    shortest_s: float
+    longest_s: float
+    wanted: int
+
+    def deadline(self, accusers: int, able: int) -> float:
+        """When it is dead if that many have accused it and it stays silent; ``able`` others could still confirm it."""
+        confirmations = max(0, accusers - 1)
+        wanted = min(self.wanted, confirmations + able)
+        if confirmations >= wanted:
+            return self.started + self.shortest_s
+        share = log(confirmations + 1) / log(wanted + 1)
+        return self.started + self.longest_s - share * (self.longest_s - self.shortest_s)
+
+
+def begin(settings: GossipSettings, *, incarnation: int, now: float, members: int, flaps: float) -> Suspicion:
+    """The suspicion of one member in a room of ``members`` (ourselves included).
+
+    Where fewer than ``confirmations`` others could confirm, the shortest time holds at once. A member that was wrongly
+    accused again and again lately gets up to three times as long: it sits behind a bad radio.
+    """
+    patience = min(_FLAP_MOST, 1 + _FLAP_STEP * max(0.0, flaps - _FLAPS_FREE)) if settings.flap_damping else 1.0
+    shortest = settings.suspicion_min_s(members) * patience
+    wanted = settings.confirmations if settings.lifeguard and members >= settings.confirmations + 2 else 0
+    return Suspicion(incarnation, now, shortest, shortest * settings.suspicion_max_mult, wanted)
+
+
+# --- the record of a member -------------------------------------------------------------------------------------------
 
 _STATUS = {
     Rank.ALIVE: NodeStatus.ALIVE,
@@ -66,8 +189,8 @@ class Record:
     @property
     def incompatible(self) -> str | None:
         """Why it is not talked to, if so."""
-        seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else wire.WIRE
-        return None if wire.understands(seen) else f"speaks wire version {seen}, this node {wire.WIRE}"
+        seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else messages.WIRE
+        return None if messages.understands(seen) else f"speaks wire version {seen}, this node {messages.WIRE}"
 
     def endpoints(self) -> list[Endpoint]:
         """Where to reach it: where its packets come from first, then what it advertises."""
@@ -80,7 +203,7 @@ class Record:
         if statement is None or short_hash(blob) != statement.advert_hash:
             return False
         try:
-            advert = advert_wire.decode_untrusted(blob, self.node_id, statement.epoch, statement.incarnation)
+            advert = messages.advert_untrusted(blob, self.node_id, statement.epoch, statement.incarnation)
         except BadDatagram:
             return False
         self.advert, self.blob = advert, blob

@@ -72,7 +72,7 @@ def bind(endpoint: Endpoint) -> list[UdpSocket]:
     return [*bound]
 
 
-class Transport:
+class UdpTransport:
     """Sends to addresses and yields what arrived."""
 
     def __init__(self, sockets: Sequence[UdpSocket]) -> None:

@@ -25,7 +25,7 @@ import trio
 
 from meshd.errors import BadTensor, Busy, EngineFailed, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Choice, EngineHealth, EngineInfo, Opening, Ran, Run, Sampling, Settle
-from meshd.inference.prefix_cache import Chain, PrefixCache, chain_of, usable_tokens
+from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of, usable_tokens
 from meshd.inference.scheduler import Rate
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
@@ -188,7 +188,7 @@ class HashSessions:
         prefixes: PrefixCache[HashState] | None = None,
     ) -> None:
         self.prefixes: PrefixCache[HashState] = PrefixCache(kv_bytes // 2, 3600.0) if prefixes is None else prefixes
-        self._prompts: dict[tuple[SessionId, LayerRange], Chain] = {}
+        self._prompts: dict[tuple[SessionId, LayerRange], PrefixKeys] = {}
         self.stage = stage
         self.held = held
         self.kv_total_bytes = kv_bytes
@@ -274,7 +274,7 @@ class HashSessions:
         def size_of(tokens: int) -> int:
             return tokens * token_bytes
 
-        chain = self.prefixes.fitting(self._prompts.get(key, Chain()).computed(len(state)), size_of)
+        chain = self.prefixes.fitting(self._prompts.get(key, PrefixKeys()).computed(len(state)), size_of)
         self._forget(key)
         if self.prefixes.wants(chain, size_of(chain.tokens), state.used_at):
             self.prefixes.keep(chain, state.copy(chain.tokens), size_of(chain.tokens), state.used_at)

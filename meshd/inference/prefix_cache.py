@@ -29,7 +29,7 @@ Kept = TypeVar("Kept")
 
 
 @dataclass(frozen=True, slots=True)
-class Chain:
+class PrefixKeys:
     """The keys of a prompt of ``tokens``: one per block of it, the last of which need not be full."""
 
     keys: tuple[bytes, ...] = ()
@@ -40,12 +40,12 @@ class Chain:
         """How long the beginning is that key ``index`` stands for."""
         return min((index + 1) * self.block, self.tokens)
 
-    def computed(self, tokens: int) -> Chain:
+    def computed(self, tokens: int) -> PrefixKeys:
         """The part of a prompt to keep when its first ``tokens`` positions were computed: all of it, or its whole blocks."""
         if tokens >= self.tokens:
             return self
         blocks = tokens // self.block
-        return Chain(self.keys[:blocks], blocks * self.block, self.block)
+        return PrefixKeys(self.keys[:blocks], blocks * self.block, self.block)
 
     @property
     def full(self) -> tuple[bytes, ...]:
@@ -53,7 +53,7 @@ class Chain:
         return self.keys[: self.tokens // self.block]
 
 
-def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> Chain:
+def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> PrefixKeys:
     """The chain of ``ids`` (int32) in blocks of so many. ``facts`` are what else the rows depend on, and whose they are."""
     digest = hashlib.sha256(repr(facts).encode())
     keys = []
@@ -61,7 +61,7 @@ def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> C
     for at in range(0, len(ids), step):
         digest.update(ids[at : at + step])
         keys.append(digest.digest())
-    return Chain(tuple(keys), len(ids) // ID_BYTES, block)
+    return PrefixKeys(tuple(keys), len(ids) // ID_BYTES, block)
 
 
 def usable_tokens(ids: bytes) -> int:
@@ -71,7 +71,7 @@ def usable_tokens(ids: bytes) -> int:
 
 @dataclass(slots=True)
 class _Entry(Generic[Kept]):
-    chain: Chain
+    chain: PrefixKeys
     state: Kept
     size_bytes: int
     used_at: float
@@ -97,7 +97,7 @@ class PrefixCache(Generic[Kept]):
         """False where nothing is ever kept."""
         return self._budget_bytes > 0
 
-    def find(self, chain: Chain, now: float) -> tuple[Kept, int] | None:
+    def find(self, chain: PrefixKeys, now: float) -> tuple[Kept, int] | None:
         """The state that has the longest beginning of ``chain``, and how many tokens of it are the same."""
         for index in reversed(range(len(chain.keys))):
             holders = self._holders.get(chain.keys[index])
@@ -106,13 +106,13 @@ class PrefixCache(Generic[Kept]):
                 return entry.state, chain.tokens_at(index)
         return None
 
-    def fitting(self, chain: Chain, size_of: Callable[[int], int]) -> Chain:
+    def fitting(self, chain: PrefixKeys, size_of: Callable[[int], int]) -> PrefixKeys:
         """The longest beginning of ``chain`` that can be kept; ``size_of`` so many tokens is in bytes."""
         while chain.keys and (size_bytes := size_of(chain.tokens)) > self._budget_bytes:
             chain = chain.computed(min(chain.tokens - 1, chain.tokens * self._budget_bytes // size_bytes))
         return chain
 
-    def wants(self, chain: Chain, size_bytes: int, now: float) -> bool:
+    def wants(self, chain: PrefixKeys, size_bytes: int, now: float) -> bool:
         """False for what is kept already (then it counts as used) and for what can never fit."""
         if not chain.keys or size_bytes > self._budget_bytes:
             return False
@@ -121,7 +121,7 @@ class PrefixCache(Generic[Kept]):
             self._use(next(reversed(holders)), now)
         return not holders
 
-    def keep(self, chain: Chain, state: Kept, size_bytes: int, now: float) -> None:
+    def keep(self, chain: PrefixKeys, state: Kept, size_bytes: int, now: float) -> None:
         """Keep a state that `wants` has asked for; others go as far as needed, shorter ones of the same beginning first."""
         for key in chain.full:
             if key in self._full:

@@ -36,7 +36,7 @@ COMPANY_STEPS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class BatchLimits:
     """How much one tick may take and how much may wait."""
 
     max_batch: int = 32
@@ -89,7 +89,7 @@ class _Waiting(Generic[Tag]):
 class Batcher(Generic[Tag]):
     """The queue. ``tag`` names a run; ``session`` is whatever orders runs."""
 
-    limits: Limits = field(default_factory=Limits)
+    limits: BatchLimits = field(default_factory=BatchLimits)
     # Sessions with work, the one served longest ago first.
     _sessions: OrderedDict[Hashable, deque[_Waiting[Tag]]] = field(default_factory=OrderedDict)
     _owner: dict[Tag, Hashable] = field(default_factory=dict)
@@ -208,7 +208,7 @@ NEWEST: Final = 0.2
 _MOST_ANSWERED: Final = 1024
 
 
-class Gathering:
+class BatchWindow:
     """Tell it what arrives and what is computed; ask it how long to wait."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgpack
 
 from meshd.errors import BadFrame
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 
 MAX_HEAD_BYTES: Final = 16 << 10
 MAX_DATA_BYTES: Final = 64 << 10
@@ -61,7 +61,7 @@ class Data:
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class Fin:
     """No more messages from this side."""
 
     stream: int
@@ -114,7 +114,7 @@ class Goaway:
     reason: str
 
 
-Frame = Head | Data | End | Window | Cancel | Err | Ping | Pong | Goaway
+Frame = Head | Data | Fin | Window | Cancel | Err | Ping | Pong | Goaway
 
 _HEAD, _DATA, _END, _WINDOW, _CANCEL, _ERR, _PING, _PONG, _GOAWAY = range(1, 10)
 
@@ -162,7 +162,7 @@ def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return p
         case Head():
             packed = frame.packed or _pack([frame.kind, frame.head, frame.body_bytes])
             return _PREFIX.pack(len(packed), _HEAD, frame.stream), packed
-        case End(stream):
+        case Fin(stream):
             return _framed(_END, stream, b"")
         case Window(stream, credit_bytes):
             return _framed(_WINDOW, stream, _U32.pack(credit_bytes))
@@ -343,7 +343,7 @@ def _fields(value: Any, *types: type) -> Any:
 _READ_UNTRUSTED: Final[Mapping[int, Callable[[int, memoryview], Frame]]] = {
     _HEAD: _head_untrusted,
     _DATA: _data_untrusted,
-    _END: lambda stream, _payload: End(stream),
+    _END: lambda stream, _payload: Fin(stream),
     _WINDOW: _window_untrusted,
     _CANCEL: lambda stream, _payload: Cancel(stream),
     _ERR: _err_untrusted,

@@ -11,21 +11,23 @@ link should be closed.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from meshd.errors import BadFrame, Busy, LinkLost, MeshdError
-from meshd.links.assemble import Assembler, Inbound
 from meshd.links.fault import from_err, to_err
-from meshd.links.flow import Outbox, ReceiveWindow
 from meshd.links.frame import (
+    HEAD_COST_BYTES,
     MAX_BODY_BYTES,
+    MAX_CREDIT_BYTES,
     MAX_DATA_BYTES,
+    MAX_HEAD_BYTES,
     Cancel,
     Data,
-    End,
     Err,
+    Fin,
     Frame,
     FrameDecoder,
     Goaway,
@@ -37,7 +39,247 @@ from meshd.links.frame import (
     encode,
     message_frames,
 )
-from meshd.links.wire import Message
+from meshd.links.interface import Message
+
+# --- flow control -----------------------------------------------------------------------------------------------------
+# Credit and order of what a link sends: windows per stream, and which frame goes next.
+#
+# Pure and unlocked: a trio link uses it from its loop, an engine worker under its own lock. Knows frames, not sockets.
+#
+# Invariants: no stream sends more than it was granted; frames of one stream leave in the order they came; link-wide frames and
+# WINDOW go first, then small frames (a decode step), then bulk in turns of one frame per stream, and bulk gets every
+# `BULK_EVERY`-th turn however many small frames wait.
+
+STREAM_WINDOW_BYTES: Final = 1 << 20
+"""Credit of a new stream, each way: 1 MiB keeps 100 Mbit full up to an 80 ms round trip."""
+
+SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
+"""Every HEAD counts as small, so that streams reach the peer in the order in which they were opened."""
+
+BULK_EVERY: Final = 8
+
+
+class SendWindow:
+    """What one stream may still send."""
+
+    __slots__ = ("credit_bytes",)
+
+    def __init__(self, credit_bytes: int = STREAM_WINDOW_BYTES) -> None:
+        self.credit_bytes = credit_bytes
+
+    def open_for(self, cost: int) -> bool:
+        """True when ``cost`` may go. A window never opens wider than it started, and every frame fits that."""
+        return cost <= self.credit_bytes
+
+    def take(self, cost: int) -> None:
+        self.credit_bytes -= cost
+
+    def grant(self, credit: int) -> None:
+        """The peer's WINDOW. Raises BadFrame when the sum is beyond reason."""
+        if self.credit_bytes + credit > MAX_CREDIT_BYTES:
+            raise BadFrame(f"a WINDOW that raises the credit to {self.credit_bytes + credit}")
+        self.credit_bytes += credit
+
+
+class ReceiveWindow:
+    """What the peer may still send on one stream, and what was consumed but not yet told."""
+
+    __slots__ = ("_consumed_bytes", "_left_bytes", "_size_bytes")
+
+    def __init__(self, size_bytes: int = STREAM_WINDOW_BYTES) -> None:
+        self._size_bytes = size_bytes
+        self._left_bytes = size_bytes
+        self._consumed_bytes = 0
+
+    def charge(self, cost: int) -> None:
+        """A frame arrived. Raises BadFrame when the peer had no credit for it."""
+        if cost > self._left_bytes:
+            raise BadFrame(f"{cost} bytes against a credit of {self._left_bytes}")
+        self._left_bytes -= cost
+
+    def consume(self, cost: int) -> int:
+        """``cost`` has been read; the credit to send in a WINDOW now (0: not worth a frame yet)."""
+        self._consumed_bytes += cost
+        if self._consumed_bytes * 2 < self._size_bytes:
+            return 0
+        credit, self._consumed_bytes = self._consumed_bytes, 0
+        self._left_bytes += credit
+        return credit
+
+
+class _Lane:
+    """What one stream has to send."""
+
+    __slots__ = ("frames", "queued_bytes", "window")
+
+    def __init__(self) -> None:
+        self.frames: deque[tuple[int, Head | Data | Fin | Err]] = deque()  # each with its cost
+        self.window = SendWindow()
+        self.queued_bytes = 0
+
+    def next_cost(self) -> int | None:
+        """The cost of the next frame if it may go now, else None."""
+        if not self.frames:
+            return None
+        cost = self.frames[0][0]
+        return cost if self.window.open_for(cost) else None
+
+
+class Outbox:
+    """Frames waiting to be written, and which is next."""
+
+    __slots__ = ("_bulk", "_control", "_lanes", "_small", "_small_run")
+
+    def __init__(self) -> None:
+        self._control: deque[Ping | Pong | Goaway | Window | Cancel | Err] = deque()
+        self._lanes: dict[int, _Lane] = {}
+        self._small: dict[int, None] = {}  # streams whose next frame is small and may go, in turn order
+        self._bulk: dict[int, None] = {}
+        self._small_run = 0
+
+    def open(self, stream: int) -> None:
+        """A stream may send from now on."""
+        self._lanes[stream] = _Lane()
+
+    def close(self, stream: int) -> None:
+        """Forget a stream and whatever it had to send; unknown ones are ignored."""
+        self._lanes.pop(stream, None)
+        self._unlist(stream)
+
+    def control(self, frame: Ping | Pong | Goaway | Window | Cancel | Err) -> None:
+        """A frame that waits for no credit and no other frame."""
+        self._control.append(frame)
+
+    def push(self, frame: Head | Data | Fin | Err) -> None:
+        """The stream's next frame; it goes after all its earlier ones. Raises KeyError for a stream that is not open."""
+        lane = self._lanes[frame.stream]
+        cost = cost_bytes(frame) if isinstance(frame, (Head, Data)) else 0
+        lane.frames.append((cost, frame))
+        lane.queued_bytes += cost
+        if len(lane.frames) == 1:
+            self._list(frame.stream, lane)
+
+    def grant(self, stream: int, credit: int) -> None:
+        """The peer's WINDOW; for a stream that is gone it means nothing. Raises BadFrame."""
+        lane = self._lanes.get(stream)
+        if lane is not None:
+            lane.window.grant(credit)
+            if stream not in self._small and stream not in self._bulk:
+                self._list(stream, lane)
+
+    def queued_bytes(self, stream: int) -> int:
+        """What a stream has waiting, by cost; 0 for a stream that is gone."""
+        lane = self._lanes.get(stream)
+        return lane.queued_bytes if lane else 0
+
+    @property
+    def control_waiting(self) -> int:
+        """How many link-wide frames wait: what a peer that asks and never reads would make grow."""
+        return len(self._control)
+
+    def __bool__(self) -> bool:
+        """True when `pop` has a frame."""
+        return bool(self._control or self._small or self._bulk)
+
+    def pop(self) -> Frame | None:
+        """The next frame to write, or None when nothing may go."""
+        if self._control:
+            return self._control.popleft()
+        stream = self._turn()
+        if stream is None:
+            return None
+        lane = self._lanes[stream]
+        cost, frame = lane.frames.popleft()
+        lane.window.take(cost)
+        lane.queued_bytes -= cost
+        self._unlist(stream)
+        if lane.frames:
+            self._list(stream, lane)
+        return frame
+
+    def _turn(self) -> int | None:
+        if self._small and not (self._bulk and self._small_run >= BULK_EVERY):
+            self._small_run += 1
+            return next(iter(self._small))
+        self._small_run = 0
+        return next(iter(self._bulk), None)
+
+    def _list(self, stream: int, lane: _Lane) -> None:
+        cost = lane.next_cost()
+        if cost is not None:
+            (self._small if cost <= SMALL_BYTES else self._bulk)[stream] = None
+
+    def _unlist(self, stream: int) -> None:
+        self._small.pop(stream, None)
+        self._bulk.pop(stream, None)
+
+
+# --- reassembly -------------------------------------------------------------------------------------------------------
+# HEAD and DATA frames of one stream become messages.
+#
+# Pure. Owns the order within a stream (a HEAD, exactly its DATA, the next HEAD or END) and which part of a message's credit
+# goes back to the sender at once and which when somebody has read it. A body is kept as it arrives, never allocated by its
+# declared size.
+
+HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
+"""A message withholds at most this much credit until it is read. A quarter: with less than half a window consumed but not
+yet told to the sender, the rest still takes the longest frame, so a long body never waits for its own reader."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inbound:
+    """A message that arrived; ``held_bytes`` of credit go back when it is read, ``reserved_bytes`` of the link's budget."""
+
+    message: Message
+    held_bytes: int
+    reserved_bytes: int
+
+
+class Assembler:
+    """The inbound side of one stream."""
+
+    __slots__ = ("_held_bytes", "_missing_bytes", "_open", "_parts")
+
+    def __init__(self) -> None:
+        self._open: Head | None = None
+        self._parts: list[bytes] = []
+        self._missing_bytes = 0
+        self._held_bytes = 0
+
+    @property
+    def reserved_bytes(self) -> int:
+        """The declared body of the message in progress."""
+        return self._open.body_bytes if self._open else 0
+
+    def add_untrusted(self, frame: Head | Data, cost: int) -> tuple[int, Inbound | None]:
+        """The credit that may go back at once, and the message this frame completes. Raises only BadFrame."""
+        if isinstance(frame, Head):
+            if self._open is not None:
+                raise BadFrame(f"a message begins before {self._missing_bytes} bytes of the last one came")
+            self._open, self._parts, self._missing_bytes, self._held_bytes = frame, [], frame.body_bytes, cost
+            spare = 0
+        else:
+            if self._open is None or len(frame.payload) > self._missing_bytes:
+                raise BadFrame("more DATA than the message declared")
+            self._parts.append(bytes(frame.payload))
+            self._missing_bytes -= len(frame.payload)
+            spare = max(0, self._held_bytes + cost - HELD_BYTES)
+            self._held_bytes += cost - spare
+        return spare, None if self._missing_bytes else self._complete(self._open)
+
+    def end_untrusted(self) -> None:
+        """The peer's END. Raises BadFrame when it tears a message."""
+        if self._open is not None:
+            raise BadFrame(f"a stream ends before {self._missing_bytes} bytes of its message came")
+
+    def _complete(self, head: Head) -> Inbound:
+        body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
+        done = Inbound(Message(head.kind, head.head, body), self._held_bytes, head.body_bytes)
+        self._open, self._parts = None, []
+        return done
+
+
+# --- the multiplexer --------------------------------------------------------------------------------------------------
 
 MAX_STREAMS: Final = 512
 MAX_UNREAD_BYTES: Final = 4 * MAX_BODY_BYTES
@@ -47,7 +289,7 @@ LAST_STREAM: Final = (1 << 32) - 2
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class StreamOpened:
     """The peer opened a stream with this message."""
 
     stream: int
@@ -70,7 +312,7 @@ class Ended:
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class StreamFailed:
     """The peer ended the stream with an error."""
 
     stream: int
@@ -107,7 +349,7 @@ class GoingAway:
 
 
 # A stream can end (Ended, Failed, Cancelled) before its first message is whole: then it was never Opened.
-Event = Opened | Arrived | Ended | Failed | Cancelled | Pinged | Ponged | GoingAway
+Event = StreamOpened | Arrived | Ended | StreamFailed | Cancelled | Pinged | Ponged | GoingAway
 
 
 @dataclass(slots=True)
@@ -175,7 +417,7 @@ class Multiplexer:
         """No more from this side; what is queued still goes."""
         if self._sends(stream):
             self._streams[stream].sending = False
-            self._outbox.push(End(stream))
+            self._outbox.push(Fin(stream))
 
     def fail(self, stream: int, error: BaseException) -> None:
         """End the stream with an error, after what is queued; take nothing more from it."""
@@ -237,7 +479,7 @@ class Multiplexer:
         match frame:
             case Head(stream):
                 self._streams[stream].announced = True
-            case End(stream):
+            case Fin(stream):
                 state = self._streams[stream]
                 state.end_sent = True
                 if not state.receiving:
@@ -278,12 +520,12 @@ class Multiplexer:
             case Window(stream, credit):
                 self._outbox.grant(stream, credit)
                 return None
-            case End(stream):
+            case Fin(stream):
                 return self._end_untrusted(stream)
             case Cancel(stream):
                 return Cancelled(stream) if self._forget(stream) else None
             case Err(stream):
-                return Failed(stream, from_err(frame)) if self._forget(stream) else None
+                return StreamFailed(stream, from_err(frame)) if self._forget(stream) else None
             case Ping(nonce):
                 return Pinged(nonce)
             case Pong(nonce, state):
@@ -304,7 +546,7 @@ class Multiplexer:
         cost = cost_bytes(frame)
         state.window.charge(cost)
         if isinstance(frame, Head) and not self._reserve(stream, frame):
-            return Failed(stream, Busy("the peer sent more than this node will keep unread"))
+            return StreamFailed(stream, Busy("the peer sent more than this node will keep unread"))
         spare, inbound = state.assembler.add_untrusted(frame, cost)
         if spare:
             self._give_back(stream, state, spare)
@@ -313,7 +555,7 @@ class Multiplexer:
         if state.opened:
             return Arrived(stream, inbound)
         state.opened = True
-        return Opened(stream, inbound)
+        return StreamOpened(stream, inbound)
 
     def _accept_untrusted(self, frame: Head | Data) -> _State | None:
         """The state of a stream the peer opens; None for one that is closed or refused."""

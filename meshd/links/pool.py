@@ -1,7 +1,7 @@
 """Every link of this node: who may come in, whom to dial, which connection carries what.
 
-Implements `meshd.links.wire.Links`. Owns listening, dialling and the pairs' connections; who may be at the other end is the
-`Doorkeeper`'s business. Knows members only through callbacks (addresses, hello, what was heard), and nothing of what streams
+Implements `meshd.links.interface.Links`. Owns listening, dialling and the pairs' connections; who may be at the other end is the
+`LinkHandshake`'s business. Knows members only through callbacks (addresses, hello, what was heard), and nothing of what streams
 carry.
 
 Invariants: every connection was greeted by the doorkeeper; nobody holds a greeting slot longer than `PoolSettings.greet_s`;
@@ -16,17 +16,66 @@ import errno
 import logging
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 import trio
 
 from meshd.errors import Busy, LinkLost, LocalError, MeshdError, WrongPeer
-from meshd.links import tls
-from meshd.links.dialling import Backoff
-from meshd.links.doorkeeper import BULK, MAIN, Doorkeeper, Guest, Hello, endpoint_of
-from meshd.links.peer_link import LinkTiming, PeerLink
-from meshd.links.peer_stream import PeerStream
-from meshd.links.wire import Message
+from meshd.links import handshake
+from meshd.links.handshake import BULK, MAIN, Guest, Hello, LinkHandshake, endpoint_of
+from meshd.links.interface import Message
+from meshd.links.link import LinkTiming, PeerLink, PeerStream
 from meshd.vocabulary import Endpoint, NodeId
+
+# --- backoff ----------------------------------------------------------------------------------------------------------
+# When to dial a peer again: back-off per node, forgotten as soon as the node is heard of.
+#
+# Pure. A node that was just seen (an inbound link, a datagram, a new address) is dialled at once, however often it failed
+# before: a back-off must not outlive the outage.
+
+FIRST_S: Final = 0.25
+LONGEST_S: Final = 8.0
+MAX_NODES: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """Dialling these addresses failed ``times`` in a row; not again before ``until``."""
+
+    addresses: tuple[Endpoint, ...]
+    times: int
+    until: float
+    reason: str
+
+
+class Backoff:
+    """The failures of every node; the oldest are forgotten above `MAX_NODES`."""
+
+    def __init__(self) -> None:
+        self._failures: dict[NodeId, Failure] = {}
+
+    def blocks(self, node_id: NodeId, addresses: Sequence[Endpoint], now: float) -> Failure | None:
+        """The failure that forbids dialling these addresses now, if there is one."""
+        failure = self._failures.get(node_id)
+        if failure is None or now >= failure.until or failure.addresses != tuple(addresses):
+            return None
+        return failure
+
+    def failed(self, node_id: NodeId, addresses: Sequence[Endpoint], reason: str, now: float) -> None:
+        """Dialling failed: wait twice as long as last time."""
+        last = self._failures.pop(node_id, None)
+        times = last.times + 1 if last is not None and last.addresses == tuple(addresses) else 1
+        wait_s = min(FIRST_S * 2 ** min(times - 1, 16), LONGEST_S)
+        self._failures[node_id] = Failure(tuple(addresses), times, now + wait_s, reason)
+        if len(self._failures) > MAX_NODES:
+            del self._failures[next(iter(self._failures))]
+
+    def heard(self, node_id: NodeId) -> None:
+        """The node lives: dial it whenever wanted."""
+        self._failures.pop(node_id, None)
+
+
+# --- the pool ---------------------------------------------------------------------------------------------------------
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +126,7 @@ class LinkPool:
         self,
         node_id: NodeId,
         *,
-        security: tls.LinkTls | None,
+        security: handshake.LinkTls | None,
         say_hello: Callable[[], Hello],
         on_hello: Callable[[NodeId, Hello, Endpoint], None],
         addresses: Callable[[NodeId], Sequence[Endpoint]],
@@ -88,7 +137,7 @@ class LinkPool:
         """``on_hello`` gets the dialled address, or for an inbound link the peer's host with port 0; what it raises (a
         MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here.
         ``security`` may be replaced at any time: it counts for the next connection."""
-        self._door = Doorkeeper(node_id, security, say_hello=say_hello, on_hello=on_hello, barred=barred)
+        self._door = LinkHandshake(node_id, security, say_hello=say_hello, on_hello=on_hello, barred=barred)
         self._addresses = addresses
         self._on_lost = on_lost
         self._settings = settings or PoolSettings()
@@ -128,12 +177,12 @@ class LinkPool:
     # --- more than Links ----------------------------------------------------------------------------------------------
 
     @property
-    def security(self) -> tls.LinkTls | None:
+    def security(self) -> handshake.LinkTls | None:
         """The contexts for the next connection; open ones keep theirs."""
         return self._door.security
 
     @security.setter
-    def security(self, security: tls.LinkTls | None) -> None:
+    def security(self, security: handshake.LinkTls | None) -> None:
         self._door.security = security
 
     @property

@@ -57,7 +57,7 @@ _NOTES: Final = "progress.json"
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedTensor:
     """A tensor of the shard: bytes ``[have_bytes, size_bytes)`` are still to come, in order."""
 
     name: str
@@ -83,12 +83,12 @@ class IncomingShard:
         """The tensors that serving ``layers`` needs; of no layers: none."""
         return self._anatomy.names(layers) if layers is not None else []
 
-    def wanted(self, layers: LayerRange | None) -> list[Wanted]:
+    def wanted(self, layers: LayerRange | None) -> list[WantedTensor]:
         """Everything that serving ``layers`` needs and neither the store nor an earlier transfer has whole."""
         stored = self._stored_names()
         files = {self._tensors[name].file for name in self.names(layers) if name not in stored}
         return [
-            Wanted(tensor.name, tensor.size_bytes, self._have.get(tensor.name, 0))
+            WantedTensor(tensor.name, tensor.size_bytes, self._have.get(tensor.name, 0))
             for tensor in self._tensors.values()
             if tensor.file in files and self._have.get(tensor.name, -1) != tensor.size_bytes
         ]

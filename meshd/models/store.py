@@ -33,6 +33,7 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_c
 from meshd.models.digest import TensorHashes
 from meshd.models.files import FileLock, disk_errors, flush
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
+from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, as_dtype, read_manifest
 from meshd.models.names import find_model, nearest_model, without_host
 from meshd.models.spec import ModelFolder, open_folder
@@ -79,6 +80,28 @@ class StoredModel:
         """Its config and tensor headers. Raises ModelRefused, StateError."""
         with disk_errors(self.path.parent):
             return open_folder(self.path)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalModel:
+    """A model that can be loaded here: from ``folder``, or computed (``rehearsal``). ``quantisation``: of a GGUF."""
+
+    spec: ModelSpec
+    folder: Path | None = None
+    rehearsal: HashModel | None = None
+    quantisation: str | None = None
+    stride: int = 1  # ranges begin at multiples of this
+
+    @classmethod
+    def stored(cls, model: StoredModel) -> LocalModel:
+        """A model of the store."""
+        return cls(model.spec, model.path, quantisation=model.quantisation, stride=model.stride)
+
+    def within(self, context: int | None) -> LocalModel:
+        """The same model, of whose sessions none grows beyond ``context`` tokens here."""
+        if context is None or context >= self.spec.context:
+            return self
+        return replace(self, spec=replace(self.spec, context=context))
 
 
 class ModelStore:

@@ -10,7 +10,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -18,52 +17,30 @@ import trio
 
 from meshd.config import Config
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
-from meshd.models.hash_model import HashModel, is_hash_model, parse_hash_model
-from meshd.models.store import ModelStore, StoredModel
-from meshd.vocabulary import LayerRange, ModelSpec, stored_name
+from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.vocabulary import LayerRange, stored_name
 
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
 
 
-@dataclass(frozen=True, slots=True)
-class Served:
-    """A model that can be loaded here: from ``folder``, or computed (``rehearsal``). ``quantisation``: of a GGUF."""
-
-    spec: ModelSpec
-    folder: Path | None = None
-    rehearsal: HashModel | None = None
-    quantisation: str | None = None
-    stride: int = 1  # ranges begin at multiples of this
-
-    @classmethod
-    def stored(cls, model: StoredModel) -> Served:
-        """A model of the store."""
-        return cls(model.spec, model.path, quantisation=model.quantisation, stride=model.stride)
-
-    def within(self, context: int | None) -> Served:
-        """The same model, of whose sessions none grows beyond ``context`` tokens here."""
-        if context is None or context >= self.spec.context:
-            return self
-        return replace(self, spec=replace(self.spec, context=context))
-
-
-def named(config: Config, store: ModelStore) -> Served | None:
+def named(config: Config, store: ModelStore) -> LocalModel | None:
     """The model of ``--model`` in the dtype asked for; None when it is not named, or not in the store."""
     if config.model is None:
         return None
     if is_hash_model(config.model):
         rehearsal = parse_hash_model(config.model)
-        return Served(rehearsal.spec, rehearsal=rehearsal)
+        return LocalModel(rehearsal.spec, rehearsal=rehearsal)
     return _stored(store.find(store.name_of(config.model)), config, store)
 
 
-def by_digest(digest: str, store: ModelStore) -> Served | None:
+def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
     """What the room serves, if it is in the store."""
     found = store.by_digest(digest)
-    return Served.stored(found) if found is not None else None
+    return LocalModel.stored(found) if found is not None else None
 
 
-def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Served | None:
+def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> LocalModel | None:
     if model is None:
         return None
     if config.dtype not in ("auto", model.spec.dtype) and "@" not in model.name:
@@ -72,7 +49,7 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Ser
         if variant is None:
             raise ModelNotFound(f"--dtype {config.dtype} is not possible for {model.name}")
         model = variant
-    return Served.stored(model)
+    return LocalModel.stored(model)
 
 
 async def fetch(name: str, state_dir: Path, log: Callable[[str], None], layers: LayerRange | None = None) -> None:

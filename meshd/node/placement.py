@@ -20,7 +20,7 @@ from meshd.config import Config
 from meshd.election.capacity import RUNTIME_MB, measured_capacity_mb
 from meshd.errors import UsageError
 from meshd.inference.engines import ENGINES, engine_of
-from meshd.node.model import Served
+from meshd.models.store import LocalModel
 from meshd.vocabulary import MB
 
 _DRIVER_S: Final = 60.0
@@ -57,7 +57,7 @@ def choose(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> 
     return Placement(capacity_mb, best.backend, best.name) if capacity_mb or config.device != "auto" else None
 
 
-async def place(config: Config, served: Served, processor: Placement) -> Placement:
+async def place(config: Config, served: LocalModel, processor: Placement) -> Placement:
     """Where the layers of ``served`` run."""
     kind = engine_of(served.spec.dtype) if served.folder is not None else None
     lister = kind.gpus if kind is not None and kind.installed and config.device != "cpu" else None

@@ -15,23 +15,23 @@ import trio
 
 from meshd.config import Config
 from meshd.directory import Directory
+from meshd.election import service
 from meshd.election.capacity import check_fit
+from meshd.election.service import ElectionService
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.identity.node_key import Identity
 from meshd.inference.engines import engine_of
-from meshd.inference.keeper import StageKeeper
+from meshd.inference.supervisor import EngineSupervisor
 from meshd.inference.text.client import TextEngine
 from meshd.inference.text.text import HashText, Text
-from meshd.links.wire import Links
+from meshd.links.interface import Links
 from meshd.models.names import find_model
-from meshd.models.store import ModelStore
-from meshd.node import last_range, model
-from meshd.node.electing import Electing
-from meshd.node.fetcher import Fetcher
-from meshd.node.model import Served
+from meshd.models.store import LocalModel, ModelStore
+from meshd.node import model
+from meshd.node.load_stage import election_settings
 from meshd.node.placement import Placement, place
-from meshd.node.stage_loader import election_settings
+from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import ModelSpec, NodeStatus, stored_name
 
 LOOK_S: Final = 0.25
@@ -39,7 +39,7 @@ NEIGHBOURS_S: Final = 3.0  # a room is heard of within a second or two; only the
 RETRY_S: Final = 10.0
 
 
-class Serving:
+class ServedModel:
     """Run it in a nursery. ``on_change`` is called when anything a peer should know changed."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Serving:
         identity: Identity,
         placement: Placement,
         *,
-        keeper: StageKeeper,
+        keeper: EngineSupervisor,
         links: Links,
         fetcher: Fetcher,
         directory: Callable[[], Directory],
@@ -61,9 +61,9 @@ class Serving:
         self._fetcher = fetcher
         self._on_change, self._worker_said = on_change, worker_said
         self._store = ModelStore.under(config.state)
-        self.served: Served | None = None
+        self.served: LocalModel | None = None
         self.text: Text | None = None
-        self.electing: Electing | None = None
+        self.electing: ElectionService | None = None
         self._trouble = ""
         self._meet_from = 0.0  # neighbours are asked for the model from then on
 
@@ -95,7 +95,7 @@ class Serving:
             self._on_change()
             await self._elect(self.served)
 
-    async def _start_text(self, nursery: trio.Nursery, served: Served) -> bool:
+    async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
         """False: not now, as its process came to nothing. A tokenizer that is refused will be refused again."""
         try:
             if served.folder is None:
@@ -108,14 +108,14 @@ class Serving:
         self._trouble = ""
         return True
 
-    async def _start_text_later(self, nursery: trio.Nursery, served: Served) -> None:
+    async def _start_text_later(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """A device short of memory may have some in a while; else it would be no entry before its next start."""
         await trio.sleep(RETRY_S)
         while not await self._start_text(nursery, served):
             await trio.sleep(RETRY_S)
         self._on_change()
 
-    async def _find(self) -> Served:
+    async def _find(self) -> LocalModel:
         source_from = trio.current_time() + NEIGHBOURS_S
         refusals = 0
         while True:
@@ -134,7 +134,7 @@ class Serving:
                 return served
             await trio.sleep(LOOK_S)
 
-    async def _from_neighbours(self) -> Served | None:
+    async def _from_neighbours(self) -> LocalModel | None:
         """The model that was named, or that the room serves, from whoever has it."""
         digest = rooms_digest(self._directory(), self._config.model)
         if not digest:
@@ -158,7 +158,7 @@ class Serving:
             return refusals < 2  # one that starts now shows its model before the next try
         return bool(self._config.join or self._config.next)  # one that was named may start later
 
-    async def _fetch(self, name: str) -> Served | None:
+    async def _fetch(self, name: str) -> LocalModel | None:
         """From the model's source. Raises ModelRefused when that will never give it; other failures are for now."""
         self._trouble = f"fetching {name}"
         try:
@@ -173,7 +173,7 @@ class Serving:
         self._trouble = error.message
         self._log.emit("failed", level="error", reason=error.message)
 
-    async def _elect(self, served: Served) -> None:
+    async def _elect(self, served: LocalModel) -> None:
         """Take part in the election of this model's ranges, until cancelled."""
         if self.lacking:
             self._log.emit("failed", level="warning", reason=self.lacking)
@@ -181,19 +181,19 @@ class Serving:
         spec, settings = served.spec, election_settings(self._config, served)
         if self._config.layers is not None:
             check_fit(spec, self._config.layers, self.placement.capacity_mb, settings)
-        self.electing = Electing(
+        self.electing = ElectionService(
             self._identity.node_id,
             spec,
             settings,
             epoch=self._identity.epoch,
             pinned=self._config.layers,
-            resume=last_range.read(self._config.state, spec.digest),
+            resume=service.read_last_range(self._config.state, spec.digest),
             keeper=self._keeper,
             links=self._links,
             directory=self._directory,
             log=self._log,
             on_claim=self._on_change,
-            remember=lambda layers: last_range.write(self._config.state, spec.digest, layers),
+            remember=lambda layers: service.write_last_range(self._config.state, spec.digest, layers),
         )
         await self.electing.run()
 

@@ -11,23 +11,146 @@ is none, penalties and doubts are overruled: the fewest hops that may be gone, t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
 
 from meshd.directory import Directory, Member
-from meshd.errors import StageUnavailable
-from meshd.routing.candidates import GONE, SLOW, Holder, cover, missing, routes
-from meshd.routing.penalties import Penalties
-from meshd.routing.pinned import pinned_route
+from meshd.errors import BadRoute, StageUnavailable
+from meshd.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missing, routes, tokens_per_s
 from meshd.routing.planner import PlannedRoute
 from meshd.routing.policy import Candidate, Draw, draw_of
-from meshd.routing.prior import layer_ms, tokens_per_s
-from meshd.routing.signature import arm_key, label
 from meshd.routing.stats import ArmStats, Topology
-from meshd.routing.table import candidate_rows
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
+
+# --- route signatures -------------------------------------------------------------------------------------------------
+# How a route is written: for people by labels, for statistics by node ids.
+
+
+def label(directory: Directory, digest: str, hops: Route) -> str:
+    """``smollm2-135m|n1[0:15]->n2[15:30]``: what is shown. Names may change, and two nodes may share one."""
+    models = (m.advert.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.model)
+    stages = "->".join(directory.label(hop.node_id) + hop.layers.signature() for hop in hops)
+    return f"{next(models, digest)}|{stages}"
+
+
+def arm_key(digest: str, hops: Route) -> str:
+    """What statistics are filed under: stable across renames and restarts of a node."""
+    return f"{digest}|" + "->".join(hop.node_id + hop.layers.signature() for hop in hops)
+
+
+# --- penalties --------------------------------------------------------------------------------------------------------
+# Who lost whom lately. A lost pair is avoided for `PENALTY_S`; a node only once two reporters lost it.
+#
+# One reporter's trouble may be its own cable, so it must not take a node away from everybody. Penalties order choices; they
+# never leave a request without a route (see `bandit`). Bounded: expired pairs go with every report.
+
+PENALTY_S: Final = 30.0
+_MAX_PAIRS: Final = 4096
+
+
+class Penalties:
+    """Pairs (reporter, node) with the time each ends."""
+
+    def __init__(self) -> None:
+        self._until: dict[tuple[NodeId, NodeId], float] = {}
+
+    def report(self, node: NodeId, reporter: NodeId, now: float) -> None:
+        """``reporter`` lost ``node``."""
+        self._until = {pair: until for pair, until in self._until.items() if now < until}
+        if len(self._until) < _MAX_PAIRS or (reporter, node) in self._until:
+            self._until[reporter, node] = now + PENALTY_S
+
+    def pair(self, reporter: NodeId, node: NodeId, now: float) -> bool:
+        """``reporter`` should not send to ``node`` now."""
+        return now < self._until.get((reporter, node), now)
+
+    def nodes(self, now: float) -> frozenset[NodeId]:
+        """Nodes that two or more reporters lost."""
+        seen: dict[NodeId, int] = {}
+        for (_, node), until in self._until.items():
+            if now < until:
+                seen[node] = seen.get(node, 0) + 1
+        return frozenset(node for node, reporters in seen.items() if reporters >= 2)
+
+    def touched(self, now: float) -> frozenset[NodeId]:
+        """Nodes that anybody lost: the last to be asked when it is open who will send to them."""
+        return frozenset(node for (_, node), until in self._until.items() if now < until)
+
+
+# --- pinned routes ----------------------------------------------------------------------------------------------------
+# A route that the caller prescribes, node by node.
+
+
+def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tuple[NodeId, ...]) -> Route:
+    """Each hop starts at the previous end and runs as far as its node holds layers. Raises BadRoute saying what is wrong."""
+    at = 0
+    hops: list[Hop] = []
+    for node_id in pinned:
+        member = directory.get(node_id)
+        if member is None:
+            raise BadRoute(f"route: no node {node_id!r} in this room", param="route")
+        label = directory.label(node_id)
+        held = member.advert.layers
+        if held is None or member.advert.digest != digest:
+            raise BadRoute(f"route: {label} holds no layers of this model", param="route")
+        if not member.routable:
+            raise BadRoute(f"route: {label} takes no requests: {_why_not(member)}", param="route")
+        if at >= min(held.end, num_layers):
+            raise BadRoute(f"route: {label} holds {held} and adds nothing after layer {at}", param="route")
+        if at not in held:
+            raise BadRoute(f"route: {label} holds {held} and lacks layer {at}", param="route")
+        hops.append(Hop(node_id, LayerRange(at, min(held.end, num_layers)), member.advert.generation))
+        at = hops[-1].layers.end
+    if at < num_layers:
+        raise BadRoute(f"route: ends at layer {at} of {num_layers}", param="route")
+    return tuple(hops)
+
+
+def _why_not(member: Member) -> str:
+    if member.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
+        return f"it is {member.state}"
+    if member.incompatible is not None:
+        return member.incompatible
+    if member.advert.draining:
+        return "it is draining"
+    return member.admission or ("its admission is pending" if member.admitted is None else "it was not admitted")
+
+
+# --- the routing table ------------------------------------------------------------------------------------------------
+# The rows of ``/v1/routing``: what the bandit knows, for people and scripts.
+
+
+def candidate_rows(
+    directory: Directory, digest: str, candidates: Sequence[Candidate], shares: Sequence[float]
+) -> list[dict[str, Any]]:
+    """One row a candidate, best prior first. ``shares`` are unrounded, so that the column sums to 1."""
+    proven = [c.arm.tps for c in candidates if c.arm.status == "proven" and c.arm.tps is not None]
+    best = max(proven, default=0.0)
+    paired = sorted(zip(candidates, shares, strict=True), key=lambda pair: -pair[0].prior_tps)
+    return [_row(directory, digest, candidate, share, best) for candidate, share in paired]
+
+
+def _row(directory: Directory, digest: str, candidate: Candidate, share: float, best: float) -> dict[str, Any]:
+    arm = candidate.arm
+    return {
+        "signature": label(directory, digest, candidate.hops),
+        "hops": [
+            {"node": hop.node_id, "name": directory.label(hop.node_id), "layers": hop.layers.json()}
+            for hop in candidate.hops
+        ],
+        "tps": arm.tps,
+        "prior_tps": candidate.prior_tps,
+        "coefficient": arm.tps / best if arm.tps is not None and best > 0.0 else None,
+        "expected_share": share,
+        "samples": arm.samples,
+        "weight": arm.mass,
+        "status": arm.status,
+    }
+
+
+# --- the planner ------------------------------------------------------------------------------------------------------
 
 CANDIDATES: Final = 8
 _DOUBT: Final = 0.1  # what a doubtful hop leaves of a prior: shown, hardly ever the best

@@ -11,15 +11,14 @@ from typing import Any
 import trio
 
 from meshd.admission.book import VerdictBook
-from meshd.admission.expected import Expected, RehearsalModel
 from meshd.admission.probe_server import ProbeServer
 from meshd.admission.prober import Prober
-from meshd.directory import Directory, Member
+from meshd.admission.qspec import Expected, RehearsalModel
+from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import ROW_BYTES, HashEngine, HashStage, HashState
 from meshd.models.hash_model import HashModel
-from meshd.roster import Roster
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, NodeId, NodeStatus
 from tests.fakes.links import FakeNet
 

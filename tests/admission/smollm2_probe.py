@@ -8,13 +8,12 @@ from random import Random
 import trio
 
 from meshd.admission.book import Subject
-from meshd.admission.exam import sit
-from meshd.admission.expected import RecordedModel
+from meshd.admission.probe_server import sit
 from meshd.admission.prober import judged, request_for
-from meshd.admission.qspec import Judgement
+from meshd.admission.qspec import Judgement, RecordedModel
+from meshd.admission.service import recorded_model
 from meshd.inference.worker.record_qspec import record
 from meshd.models.manifest import read_manifest
-from meshd.node.expectations import recorded_model
 from meshd.vocabulary import ModelSpec, NodeId
 from tests.admission.stage_engine import StageEngine
 

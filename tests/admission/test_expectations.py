@@ -13,14 +13,13 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.admission.expected import RecordedModel, RehearsalModel
+from meshd.admission.qspec import RecordedModel, RehearsalModel
+from meshd.admission.service import ASK_AGAIN_S, Expectations
 from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.models.pull import pull
 from meshd.models.qspec import QspecWriter, golden_prompts
-from meshd.models.store import ModelStore, StoredModel
-from meshd.node.expectations import ASK_AGAIN_S, Expectations
-from meshd.node.model import Served
+from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.admission.room import MODEL, SPEC
 from tests.models.checkpoints import llama_plans, write_model
@@ -48,7 +47,7 @@ class Node:
         self.log: list[str] = []
         self.asked = 0
         self._neighbour_has = neighbour_has
-        served = Served(model.spec, model.path)
+        served = LocalModel(model.spec, model.path)
         store = ModelStore(model.path.parent)
         self.expected = Expectations(store, lambda: served, self.bring, self.log.append)
 
@@ -64,7 +63,7 @@ def test_the_rehearsal_model_is_computed(tmp_path: Path) -> None:
     async def nobody(digest: str) -> None:
         raise AssertionError("asked for a qspec")
 
-    served = Served(SPEC, rehearsal=MODEL)
+    served = LocalModel(SPEC, rehearsal=MODEL)
     expected = trio.run(Expectations(ModelStore.under(tmp_path), lambda: served, nobody, print), SPEC.digest)
     assert isinstance(expected, RehearsalModel)
 

@@ -11,8 +11,8 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.admission.expected import RecordedModel  # after the check for the extra
-from meshd.inference.llama_engine.stage import Stage
+from meshd.admission.qspec import RecordedModel  # after the check for the extra
+from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 from tests.admission.smollm2_probe import expectation, probe
 from tests.admission.stage_engine import StageEngine
@@ -44,12 +44,12 @@ def expected(model: Path) -> tuple[RecordedModel, ModelSpec]:
 @pytest.fixture(scope="module", params=["cpu", pytest.param("gpu", marks=pytest.mark.gpu)])
 def stage(model, request):
     gpu = request.getfixturevalue("gpu_build").name if request.param == "gpu" else ""
-    stage = Stage(model, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=(3,), gpu=gpu)
+    stage = LlamaStage(model, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=(3,), gpu=gpu)
     yield stage
     stage.close()
 
 
-def test_all_parts_of_an_honest_stage_pass(stage: Stage, expected: tuple[RecordedModel, ModelSpec]) -> None:
+def test_all_parts_of_an_honest_stage_pass(stage: LlamaStage, expected: tuple[RecordedModel, ModelSpec]) -> None:
     for seed, layers in enumerate(RANGES):
         judgement = probe(StageEngine(stage, expected[1], layers), expected[0], seed)
         assert judgement.passed, judgement.reason
@@ -57,7 +57,7 @@ def test_all_parts_of_an_honest_stage_pass(stage: Stage, expected: tuple[Recorde
 
 @pytest.mark.parametrize(("fault", "layers", "at"), BROKEN)
 def test_a_broken_stage_is_refused(
-    stage: Stage, expected: tuple[RecordedModel, ModelSpec], fault: str, layers: LayerRange, at: int
+    stage: LlamaStage, expected: tuple[RecordedModel, ModelSpec], fault: str, layers: LayerRange, at: int
 ) -> None:
     assert not probe(StageEngine(stage, expected[1], layers, fault=fault, at=at), expected[0], seed=at).passed
 
@@ -65,7 +65,7 @@ def test_a_broken_stage_is_refused(
 def test_another_quantisation_is_refused(tmp_path: Path, expected: tuple[RecordedModel, ModelSpec]) -> None:
     """The same weights, in 4 bits instead of 8."""
     other = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_0"), tmp_path / "m")
-    stage = Stage(other, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
+    stage = LlamaStage(other, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     for seed, layers in enumerate(RANGES):
         assert not probe(StageEngine(stage, expected[1], layers), expected[0], seed).passed
     stage.close()
@@ -73,7 +73,7 @@ def test_another_quantisation_is_refused(tmp_path: Path, expected: tuple[Recorde
 
 def test_the_gate_follows_the_noise_of_the_range(tmp_path, stage, expected):
     """One layer in 5 bits is nearer to the qspec than a gate for whole models could tell."""
-    other = Stage(
+    other = LlamaStage(
         stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q5_0"), tmp_path / "m"),
         LayerRange(0, 6),
         threads=1,

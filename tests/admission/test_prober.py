@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.admission.expected import Expected, RehearsalModel
+from meshd.admission.qspec import Expected, RehearsalModel
 from meshd.errors import BadTensor
 from meshd.inference.hash_engine import HashEngine, HashStage
 from meshd.vocabulary import LayerRange

@@ -15,14 +15,17 @@ from meshd.admission.qspec import (
     COMPARED,
     EXACT,
     PROMPTS,
-    Answer,
     GoldenPrompt,
+    PromptOutcome,
+    all_finite,
     choose_prompts,
+    decode_untrusted,
+    encode,
     judge,
     odd_one_out,
     probe_steps,
+    relative_error,
 )
-from meshd.admission.rows import all_finite, decode_untrusted, encode, relative_error
 from meshd.errors import BadTensor
 
 HIDDEN = 64
@@ -40,20 +43,20 @@ def noisy(rng: Random, values: list[float], share: float) -> list[float]:
     return [value + scale * error for value, error in zip(values, noise, strict=True)]
 
 
-def noisy_rows(rng: Random, errors: list[float]) -> Answer:
+def noisy_rows(rng: Random, errors: list[float]) -> PromptOutcome:
     """One prompt's rows, each with an error of its own."""
     rows = [[rng.gauss(0, 3) for _ in range(HIDDEN)] for _ in errors]
     got = [noisy(rng, row, error) for row, error in zip(rows, errors, strict=True)]
-    return Answer(PROMPT, encode(fp32([*chain.from_iterable(got)]), "bf16"), fp32([*chain.from_iterable(rows)]))
+    return PromptOutcome(PROMPT, encode(fp32([*chain.from_iterable(got)]), "bf16"), fp32([*chain.from_iterable(rows)]))
 
 
-def answers(errors: list[float], *, dtype: str = "bf16", greedy: tuple[int, ...] = ()) -> list[Answer]:
+def answers(errors: list[float], *, dtype: str = "bf16", greedy: tuple[int, ...] = ()) -> list[PromptOutcome]:
     rng = Random(1)
     made = []
     for error in errors:
         want = [rng.gauss(0, 3) for _ in range(COMPARED * HIDDEN)]
         got = encode(fp32(noisy(rng, want, error)), dtype)
-        made.append(Answer(PROMPT, got, fp32(want), greedy))
+        made.append(PromptOutcome(PROMPT, got, fp32(want), greedy))
     return made
 
 
@@ -111,7 +114,7 @@ def test_rows_that_are_not_finite_fail_whatever_the_gate() -> None:
         made = answers([0.0])
         values = list(decode_untrusted(made[0].want, COMPARED, HIDDEN, "fp32"))
         values[7] = bad
-        made[0] = Answer(PROMPT, fp32(values), made[0].want)
+        made[0] = PromptOutcome(PROMPT, fp32(values), made[0].want)
         got = judge(made, hidden_size=HIDDEN, dtype="fp32", wire_dtype="fp32")
         assert (got.passed, got.reason) == (False, "rows that are not finite")
 
@@ -125,14 +128,18 @@ def test_ids_count_where_the_margin_leaves_no_doubt() -> None:
 
 
 def test_digests_are_equal_or_wrong() -> None:
-    good = Answer(PROMPT, b"a" * 64, b"a" * 64, (106, 107, 108, 109))
+    good = PromptOutcome(PROMPT, b"a" * 64, b"a" * 64, (106, 107, 108, 109))
     assert judge([good], hidden_size=4, dtype=EXACT, wire_dtype=EXACT).passed
-    assert not judge([good, Answer(PROMPT, b"a" * 64, b"b" * 64)], hidden_size=4, dtype=EXACT, wire_dtype=EXACT).passed
-    assert not judge([Answer(PROMPT, b"", b"", (1, 1, 1, 1))], hidden_size=4, dtype=EXACT, wire_dtype=EXACT).passed
+    assert not judge(
+        [good, PromptOutcome(PROMPT, b"a" * 64, b"b" * 64)], hidden_size=4, dtype=EXACT, wire_dtype=EXACT
+    ).passed
+    assert not judge(
+        [PromptOutcome(PROMPT, b"", b"", (1, 1, 1, 1))], hidden_size=4, dtype=EXACT, wire_dtype=EXACT
+    ).passed
 
 
 def test_rows_of_the_wrong_size_are_refused() -> None:
-    short = [Answer(PROMPT, a.got[:-2], a.want) for a in answers([0.0])]
+    short = [PromptOutcome(PROMPT, a.got[:-2], a.want) for a in answers([0.0])]
     with pytest.raises(BadTensor):
         judge(short, hidden_size=HIDDEN, dtype="bf16", wire_dtype="bf16")
     with pytest.raises(BadTensor, match="int4"):

@@ -11,7 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
-from meshd.admission.expected import RecordedModel  # noqa: E402  # after the check for the extra
+from meshd.admission.qspec import RecordedModel  # noqa: E402  # after the check for the extra
 from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: E402
 from meshd.vocabulary import LayerRange, ModelSpec  # noqa: E402
 from tests.admission.smollm2_probe import expectation, probe  # noqa: E402

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 
 from meshd.inference.torch_engine.arrays import ArrayStage
-from meshd.inference.torch_engine.stage import Stage
+from meshd.inference.torch_engine.stage import TorchStage
 from meshd.vocabulary import LayerRange
 
 
 def stage_of(folder: Path, dtype: str = "auto", *, threads: int = 2, prepack: str = "off", **more: Any) -> ArrayStage:
     """A stage of the whole model, or of ``layers``."""
     layers = more.pop("layers", None) or LayerRange(0, 30)
-    return ArrayStage(Stage(folder, layers, dtype=dtype, threads=threads, prepack=prepack, **more))
+    return ArrayStage(TorchStage(folder, layers, dtype=dtype, threads=threads, prepack=prepack, **more))
 
 
 def spoil(stage: ArrayStage, at: int, share: float, seed: int = 1) -> None:

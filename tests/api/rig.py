@@ -17,10 +17,10 @@ import httpx
 import trio
 
 from meshd.api.app import App
+from meshd.api.connection import HttpLimits
 from meshd.api.guards import Guards
-from meshd.api.http import HttpServer, listen
-from meshd.api.limits import Limits
-from meshd.api.node import Node, NodeFacts
+from meshd.api.node import ApiNode, NodeFacts
+from meshd.api.server import HttpServer, listen
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus
@@ -91,14 +91,14 @@ class Rig:
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     calls: list[str] = field(default_factory=list)
 
-    def node(self) -> Node:
+    def node(self) -> ApiNode:
         async def drain() -> None:
             self.calls.append("drain")
 
         async def resume() -> None:
             self.calls.append("resume")
 
-        return Node(
+        return ApiNode(
             chain=self.chain,
             directory=lambda: self.directory,
             facts=lambda: self.facts,
@@ -115,7 +115,7 @@ class Rig:
 
 
 @contextmanager
-def served(rig: Rig, *, guards: Guards | None = None, limits: Limits | None = None) -> Iterator[str]:
+def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None) -> Iterator[str]:
     """The base URL of a server that runs in a thread of its own, for clients that block."""
     ready: Queue[tuple[HttpServer, trio.lowlevel.TrioToken] | BaseException] = Queue()
 
@@ -147,7 +147,7 @@ def served(rig: Rig, *, guards: Guards | None = None, limits: Limits | None = No
 
 
 @contextmanager
-def client(rig: Rig, *, guards: Guards | None = None, limits: Limits | None = None) -> Iterator[httpx.Client]:
+def client(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None) -> Iterator[httpx.Client]:
     with served(rig, guards=guards, limits=limits) as url, httpx.Client(base_url=url, trust_env=False) as http:
         yield http
 

@@ -14,7 +14,7 @@ import trio.testing
 from meshd.api import views
 from meshd.api.app import App
 from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.api.room_view import FRESH_S, RoomView, targets
+from meshd.api.views import FRESH_S, RoomDocument, targets
 from meshd.directory import Directory
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 from tests.api.rig import TWO, Rig, client, member
@@ -53,7 +53,7 @@ def test_many_dashboards_cost_one_document() -> None:
         return TWO
 
     async def look() -> None:
-        view = RoomView(replace(rig.node(), directory=directory), lambda: 0)
+        view = RoomDocument(replace(rig.node(), directory=directory), lambda: 0)
         bodies = {view.body(events=True) for _ in range(10)}
         assert (len(bodies), asked) == (1, 1)
         await trio.sleep(FRESH_S)

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import load, save
 
-from meshd.api.tensor_wire import Tensor, check_finite, decode_untrusted, encode, from_f32
+from meshd.api.tensors import Tensor, check_finite, decode_untrusted, encode, from_f32
 from meshd.errors import BadTensor, RangeNotHeld
 from meshd.inference.engine import EngineInfo, most_rows
 from meshd.vocabulary import LayerRange, ModelSpec

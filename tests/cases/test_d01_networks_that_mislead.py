@@ -16,7 +16,7 @@ import pytest
 
 from meshd.cli.chaos.box import Box
 from meshd.cli.chaos.netlab import NetLab, lacking, tool
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.client import Client
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
@@ -48,7 +48,7 @@ def ip(box: Box, host: int, *lines: str) -> None:
     tool("ip", "-n", box.net.namespace(host), "-batch", "-", text="".join(f"{line}\n" for line in lines))
 
 
-def ready(node: Node) -> bool:
+def ready(node: LocalNode) -> bool:
     return any(event["ev"] == "ready" for event in node.events())
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from typing import Any
 
-from meshd.chain.messages import Step
-from meshd.chain.plan import Plan
+from meshd.chain.messages import Plan, Step
 from meshd.inference.engine import Sampling
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from meshd.chain.effects import Compute, Send
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.hops import Failed, Held, Hops
-from meshd.chain.messages import Fill, Lost, Need, Why
+from meshd.chain.hops import HeldLayers, HopTable, RunFailed
+from meshd.chain.messages import Fill, LossReason, Lost, Need
 from meshd.vocabulary import Hop, LayerRange, NodeId
 from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, C, changed
 
 FIRST = LayerRange(0, 4)
-BAD = Failed(Why.ROWS, "rows that are not finite")
+BAD = RunFailed(LossReason.ROWS, "rows that are not finite")
 
 
-def hops(held: LayerRange = MIDDLE) -> Hops:
-    table = Hops(B)
-    table.held = Held("d", held, 7)
+def hops(held: LayerRange = MIDDLE) -> HopTable:
+    table = HopTable(B)
+    table.held = HeldLayers("d", held, 7)
     return table
 
 
@@ -36,7 +36,7 @@ def test_the_sender_of_a_step_is_named() -> None:
     job = compute(table.receive(STEP, A, 10.0))
     to, message = lost(table.settle(job, BAD, 10.1))
     assert to == ENTRY
-    assert (message.node, message.layers, message.why) == (A, FIRST, Why.ROWS)
+    assert (message.node, message.layers, message.why) == (A, FIRST, LossReason.ROWS)
 
 
 def test_another_sender_is_taken_at_once() -> None:
@@ -53,7 +53,7 @@ def test_the_sender_of_a_fill_is_named() -> None:
     fill = Fill(SESSION, need.attempt, need.seq, MIDDLE, 0, 3, b"y" * 48)
     job = compute(table.receive(fill, A, 10.1))
     _, message = lost(table.settle(job, BAD, 10.2))
-    assert (message.node, message.layers, message.why) == (A, FIRST, Why.ROWS)
+    assert (message.node, message.layers, message.why) == (A, FIRST, LossReason.ROWS)
 
 
 def test_what_the_entry_sent_accuses_nobody_else() -> None:
@@ -61,4 +61,4 @@ def test_what_the_entry_sent_accuses_nobody_else() -> None:
     step = changed(STEP, route=(Hop(B, FIRST, 7), Hop(C, LayerRange(4, 12), 1)), origin=None, rows=b"\0" * 12)
     job = compute(table.receive(step, ENTRY, 10.0))
     _, message = lost(table.settle(job, BAD, 10.1))
-    assert (message.node, message.layers, message.why) == (B, FIRST, Why.ENGINE)
+    assert (message.node, message.layers, message.why) == (B, FIRST, LossReason.ENGINE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from meshd.chain.codec import to_wire
+from meshd.chain.messages import to_wire
 from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.holding import Holding
-from meshd.chain.hops import Hops
+from meshd.chain.hop import HeldSteps
+from meshd.chain.hops import HopTable
 from meshd.chain.messages import Need, Step
 from meshd.inference.engine import Ran
 from tests.chain.steps import STEP, A, changed
@@ -16,7 +16,7 @@ from tests.chain.test_hops import compute, hops, sent
 WINDOW = changed(STEP, seq=2, start=3, n=4, emit=4, rows=b"x" * 64, guess=(40, 50, 60))
 
 
-def after_window() -> Hops:
+def after_window() -> HopTable:
     table = hops()
     for step in (STEP, WINDOW):
         job = compute(table.receive(step, A, 0.0))
@@ -68,7 +68,7 @@ def test_preparing_does_not_count_on_guesses_either() -> None:
 )
 def test_what_is_counted_on_is_right(ids: list[int], windows: list[tuple[int, list[int], bool]]) -> None:
     """A hop that sees any of the windows of a session whose final ids are ``ids``: what it computes on was right."""
-    holding, tokens = Holding(), list[int]()  # the ids behind the rows that the engine holds
+    holding, tokens = HeldSteps(), list[int]()  # the ids behind the rows that the engine holds
     for position, guess, cut in sorted(windows, key=lambda window: window[0]):
         recent = tuple(ids[max(0, position - (2 if cut else 8)) : position])
         step = changed(STEP, start=position, n=1 + len(guess), guess=tuple(guess), recent=recent)
@@ -83,7 +83,7 @@ def test_what_is_counted_on_is_right(ids: list[int], windows: list[tuple[int, li
 
 
 def test_what_an_engine_lost_is_not_in_doubt_any_more() -> None:
-    holding = Holding()
+    holding = HeldSteps()
     holding.ran(WINDOW)
     holding.lost(5)
     assert (holding.have, holding.sure) == (5, 4)

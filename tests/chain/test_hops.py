@@ -7,21 +7,21 @@ from itertools import pairwise
 
 import pytest
 
-from meshd.chain.attempts import pack_ids
-from meshd.chain.courier import OUTBOX
 from meshd.chain.effects import Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.hop import FILL_ROWS, NEED_AGAIN_S
-from meshd.chain.hops import ORPHAN_S, QUIET_S, SILENCE_S, Failed, Held, Hops, Missing, Outcome, Rows
-from meshd.chain.messages import Ask, End, Fill, Lost, Need, Phase, Progress, Reply, Step, Why
+from meshd.chain.hops import ORPHAN_S, QUIET_S, SILENCE_S, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step
+from meshd.chain.steps import pack_ids
+from meshd.chain.streams import OUTBOX
 from meshd.inference.engine import Choice, Ran, Sampling
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, C, changed
 
 
-def hops() -> Hops:
-    table = Hops(B)
-    table.held = Held("d", LayerRange(2, 10), 7)
+def hops() -> HopTable:
+    table = HopTable(B)
+    table.held = HeldLayers("d", LayerRange(2, 10), 7)
     return table
 
 
@@ -48,8 +48,8 @@ def test_a_step_is_computed_and_passed_on() -> None:
 
 
 def test_the_exit_draws_and_replies_to_the_entry() -> None:
-    table = Hops(C)
-    table.held = Held("d", LayerRange(8, 12), 1)
+    table = HopTable(C)
+    table.held = HeldLayers("d", LayerRange(8, 12), 1)
     step = changed(STEP, route=STEP.plan.route[1:], origin=MIDDLE)
     job = compute(table.receive(step, B, 0.0))
     assert (job.run.emit, job.run.sampling) == (1, Sampling())
@@ -179,7 +179,7 @@ def test_a_need_is_answered_from_the_log_whatever_its_attempt() -> None:
     (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), MIDDLE, 1, 3), C, 0.0)
     assert isinstance(read, ReadLog)
     assert (read.start, read.end) == (1, 3)
-    ((to, fill),) = sent(table.settle(read, Rows(b"ab" * 16), 0.0))
+    ((to, fill),) = sent(table.settle(read, LoggedRows(b"ab" * 16), 0.0))
     assert (to, fill) == (C, Fill(SESSION, 5, 9, LayerRange(8, 12), 1, 2, b"ab" * 16))
 
 
@@ -188,7 +188,7 @@ def test_long_fills_are_cut() -> None:
     table.settle(compute(table.receive(changed(STEP, n=600, rows=b"x" * 9600), A, 0.0)), Ran(rows=b"y" * 9600), 0.0)
     (read,) = table.receive(Need(SESSION, 1, 1, LayerRange(8, 12), MIDDLE, 0, 600), C, 0.0)
     assert isinstance(read, ReadLog)
-    fills = [message for _, message in sent(table.settle(read, Rows(b"z" * 9600), 0.0))]
+    fills = [message for _, message in sent(table.settle(read, LoggedRows(b"z" * 9600), 0.0))]
     assert [(f.start, f.n, len(f.rows)) for f in fills if isinstance(f, Fill)] == [
         (0, 256, 4096),
         (256, 256, 4096),
@@ -206,7 +206,7 @@ def test_a_log_that_is_too_short_is_filled_from_upstream() -> None:
     job = compute(table.receive(Fill(SESSION, 1, 1, MIDDLE, 1, 2, b"f" * 32), A, 0.0))
     (again,) = table.settle(job, Ran(), 0.0)
     assert isinstance(again, ReadLog)
-    ((to, fill),) = sent(table.settle(again, Rows(b"y" * 48), 0.0))
+    ((to, fill),) = sent(table.settle(again, LoggedRows(b"y" * 48), 0.0))
     assert to == C
     assert isinstance(fill, Fill)
 
@@ -217,14 +217,14 @@ def test_a_log_that_cannot_be_read_costs_the_attempt_that_wants_it_and_nothing_t
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
     (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), MIDDLE, 0, 3), C, 0.0)
     assert isinstance(read, ReadLog)
-    ((to, lost),) = sent(table.settle(read, Failed(Why.ENGINE, "too long"), 0.0))
-    assert (to, lost) == (ENTRY, Lost(SESSION, 5, B, MIDDLE, Why.ENGINE, "too long"))
-    assert table.settle(read, Failed(Why.ENGINE, "too long"), 0.0) == []
+    ((to, lost),) = sent(table.settle(read, RunFailed(LossReason.ENGINE, "too long"), 0.0))
+    assert (to, lost) == (ENTRY, Lost(SESSION, 5, B, MIDDLE, LossReason.ENGINE, "too long"))
+    assert table.settle(read, RunFailed(LossReason.ENGINE, "too long"), 0.0) == []
     assert compute(table.receive(changed(STEP, seq=2, start=3, n=1), A, 0.0)).run.start == 3
 
 
 @pytest.mark.parametrize(
-    "late", [Rows(b"o" * 48), Missing(0), Failed(Why.ENGINE)], ids=lambda late: type(late).__name__
+    "late", [LoggedRows(b"o" * 48), Missing(0), RunFailed(LossReason.ENGINE)], ids=lambda late: type(late).__name__
 )
 def test_an_answer_to_a_session_that_was_forgotten_is_none_to_the_one_that_came_after(late: Outcome) -> None:
     need = Need(SESSION, 1, 1, LayerRange(8, 12), MIDDLE, 0, 3)
@@ -240,7 +240,7 @@ def test_an_answer_to_a_session_that_was_forgotten_is_none_to_the_one_that_came_
     (new,) = table.receive(need, C, SILENCE_S)
     assert isinstance(new, ReadLog)
     assert table.settle(old, late, SILENCE_S) == []
-    ((_, fill),) = sent(table.settle(new, Rows(b"n" * 48), SILENCE_S))
+    ((_, fill),) = sent(table.settle(new, LoggedRows(b"n" * 48), SILENCE_S))
     assert isinstance(fill, Fill)
     assert fill.rows == b"n" * 48
 
@@ -272,15 +272,17 @@ def test_preparing_fills_a_newcomer() -> None:
 @pytest.mark.parametrize(
     ("held", "change", "why"),
     [
-        (None, {}, Why.STALE),
-        (Held("other", LayerRange(2, 10), 7), {}, Why.STALE),
-        (Held("d", LayerRange(2, 7), 7), {}, Why.STALE),
-        (Held("d", LayerRange(2, 10), 8), {}, Why.STALE),
-        (Held("d", LayerRange(2, 10), 7), {"route": (Hop(A, MIDDLE, 7), STEP.plan.route[1])}, Why.STALE),
-        (Held("d", LayerRange(2, 10), 7), {"origin": LayerRange(0, 3)}, Why.STALE),
+        (None, {}, LossReason.STALE),
+        (HeldLayers("other", LayerRange(2, 10), 7), {}, LossReason.STALE),
+        (HeldLayers("d", LayerRange(2, 7), 7), {}, LossReason.STALE),
+        (HeldLayers("d", LayerRange(2, 10), 8), {}, LossReason.STALE),
+        (HeldLayers("d", LayerRange(2, 10), 7), {"route": (Hop(A, MIDDLE, 7), STEP.plan.route[1])}, LossReason.STALE),
+        (HeldLayers("d", LayerRange(2, 10), 7), {"origin": LayerRange(0, 3)}, LossReason.STALE),
     ],
 )
-def test_a_step_that_does_not_fit_is_refused(held: Held | None, change: dict[str, object], why: Why) -> None:
+def test_a_step_that_does_not_fit_is_refused(
+    held: HeldLayers | None, change: dict[str, object], why: LossReason
+) -> None:
     table = hops()
     table.held = held
     ((to, lost),) = sent(table.receive(changed(STEP, **change), A, 0.0))
@@ -291,22 +293,22 @@ def test_a_step_that_does_not_fit_is_refused(held: Held | None, change: dict[str
 
 
 def test_too_many_sessions_are_refused() -> None:
-    table = Hops(B, max_sessions=1)
-    table.held = Held("d", LayerRange(2, 10), 7)
+    table = HopTable(B, max_sessions=1)
+    table.held = HeldLayers("d", LayerRange(2, 10), 7)
     table.receive(STEP, A, 0.0)
     ((_, lost),) = sent(table.receive(changed(STEP, session=SessionId("b" * 32)), A, 0.0))
     assert isinstance(lost, Lost)
-    assert lost.why is Why.FULL
+    assert lost.why is LossReason.FULL
 
 
 def test_no_new_session_while_too_many_steps_wait_and_those_that_run_go_on() -> None:
-    table = Hops(B, max_computing=2)
-    table.held = Held("d", LayerRange(2, 10), 7)
+    table = HopTable(B, max_computing=2)
+    table.held = HeldLayers("d", LayerRange(2, 10), 7)
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
     table.computing = 2
     ((_, lost),) = sent(table.receive(changed(STEP, session=SessionId("b" * 32)), A, 0.0))
     assert isinstance(lost, Lost)
-    assert lost.why is Why.FULL
+    assert lost.why is LossReason.FULL
     assert compute(table.receive(changed(STEP, seq=2, start=3, n=1), A, 0.0))
     table.computing = 1
     assert compute(table.receive(changed(STEP, session=SessionId("c" * 32)), A, 0.0))
@@ -315,17 +317,17 @@ def test_no_new_session_while_too_many_steps_wait_and_those_that_run_go_on() -> 
 def test_an_engine_that_fails_loses_the_hop() -> None:
     table = hops()
     job = compute(table.receive(STEP, A, 0.0))
-    ((to, lost),) = sent(table.settle(job, Failed(Why.ENGINE, "out of memory"), 0.0))
-    assert (to, lost) == (ENTRY, Lost(SESSION, 1, B, MIDDLE, Why.ENGINE, "out of memory"))
+    ((to, lost),) = sent(table.settle(job, RunFailed(LossReason.ENGINE, "out of memory"), 0.0))
+    assert (to, lost) == (ENTRY, Lost(SESSION, 1, B, MIDDLE, LossReason.ENGINE, "out of memory"))
 
 
 def test_a_lost_next_hop_is_told_once() -> None:
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
-    assert table.unreachable(SESSION, A, Why.RESET) == []
-    ((to, lost),) = sent(table.unreachable(SESSION, C, Why.RESET))
-    assert (to, lost) == (ENTRY, Lost(SESSION, 1, C, LayerRange(8, 12), Why.RESET))
-    assert table.unreachable(SESSION, C, Why.REFUSED, 1) == []
+    assert table.unreachable(SESSION, A, LossReason.RESET) == []
+    ((to, lost),) = sent(table.unreachable(SESSION, C, LossReason.RESET))
+    assert (to, lost) == (ENTRY, Lost(SESSION, 1, C, LayerRange(8, 12), LossReason.RESET))
+    assert table.unreachable(SESSION, C, LossReason.REFUSED, 1) == []
 
 
 def test_expired_steps_are_dropped() -> None:
@@ -386,10 +388,10 @@ def other(letter: str) -> SessionId:
     return SessionId(letter * 32)
 
 
-def full_table() -> Hops:
+def full_table() -> HopTable:
     """Two places, taken by sessions of `ENTRY`; the second was heard later."""
-    table = Hops(B, max_sessions=2)
-    table.held = Held("d", LayerRange(2, 10), 7)
+    table = HopTable(B, max_sessions=2)
+    table.held = HeldLayers("d", LayerRange(2, 10), 7)
     table.receive(changed(STEP, session=other("a")), A, 0.0)
     table.receive(changed(STEP, session=other("b")), A, 0.5)
     return table
@@ -426,15 +428,15 @@ def test_memory_of_abandoned_sessions_goes_to_a_run_that_was_refused() -> None:
     table = hops()
     table.receive(STEP, A, 0.0)
     job = compute(table.receive(changed(STEP, session=other("c"), entry=C), A, 1.0))
-    assert table.settle(job, Failed(Why.FULL), 2.0) == [Forget(SESSION), job]
-    ((_, lost),) = sent(table.settle(job, Failed(Why.FULL), 2.0))
+    assert table.settle(job, RunFailed(LossReason.FULL), 2.0) == [Forget(SESSION), job]
+    ((_, lost),) = sent(table.settle(job, RunFailed(LossReason.FULL), 2.0))
     assert isinstance(lost, Lost)
-    assert lost.why is Why.FULL
+    assert lost.why is LossReason.FULL
 
 
 def test_steps_of_abandoned_sessions_do_not_hold_up_a_request_that_begins() -> None:
-    table = Hops(B, max_computing=1)
-    table.held = Held("d", LayerRange(2, 10), 7)
+    table = HopTable(B, max_computing=1)
+    table.held = HeldLayers("d", LayerRange(2, 10), 7)
     table.settle(compute(table.receive(changed(STEP, session=other("a")), A, 0.0)), Ran(rows=b"y" * 48), 0.0)
     table.receive(changed(STEP, session=other("b")), A, 0.1)
     table.computing = 1

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from meshd.chain.effects import Fail, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
-from meshd.chain.messages import Lost, Step, Why
+from meshd.chain.messages import LossReason, Lost, Step
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session
 from meshd.errors import StageUnavailable
@@ -64,11 +64,11 @@ class Entry:
         self.effects = list(effects)
         self.tickets |= {effect.node: effect.ticket for effect in effects if isinstance(effect, Watch)}
 
-    def watch_ends(self, node: NodeId, why: Why) -> None:
+    def watch_ends(self, node: NodeId, why: LossReason) -> None:
         self.did(self.core.unreachable(node, why, 0.1, ticket=self.tickets[node]))
 
     def told(self, by: NodeId, lost: NodeId, attempt: int) -> None:
-        self.did(self.core.receive(Lost(self.core.session, attempt, lost, LAST, Why.REFUSED), by, 0.1))
+        self.did(self.core.receive(Lost(self.core.session, attempt, lost, LAST, LossReason.REFUSED), by, 0.1))
 
     @property
     def sent(self) -> list[tuple[NodeId, int]]:
@@ -79,8 +79,8 @@ class Entry:
 
 def both_of_the_last_layers_die(entry: Entry) -> None:
     """As seen by this entry and by the first hop, until another first hop is asked."""
-    entry.watch_ends(B1, Why.RESET)
-    entry.watch_ends(B2, Why.RESET)
+    entry.watch_ends(B1, LossReason.RESET)
+    entry.watch_ends(B2, LossReason.RESET)
     entry.told(A1, B1, 3)
     entry.told(A1, B2, 4)
     assert entry.sent == [(A2, 5)], "two who cannot reach a node are right"
@@ -90,7 +90,7 @@ def test_a_hop_that_went_on_to_a_later_attempt_is_asked_anew_about_the_earlier()
     """Here the answer hung until its deadline: A2 had dropped attempt 5 for 6 and never said that B2 was not there either."""
     entry = Entry()
     both_of_the_last_layers_die(entry)
-    entry.watch_ends(B2, Why.REFUSED)
+    entry.watch_ends(B2, LossReason.REFUSED)
     assert entry.sent == [(A2, 6)], "beside it, by B1"
     entry.told(A2, B1, 6)
     assert entry.sent == [(A2, 7)], "the earlier route again, under a number that A2 will speak of"
@@ -121,10 +121,10 @@ def test_a_hop_that_is_lost_while_others_layers_are_waited_for_is_not_asked_afte
     entry = Entry()
     entry.room.holders[LAST] = (B1,)
     entry.room.proving = {LAST}
-    entry.watch_ends(B1, Why.RESET)
-    entry.watch_ends(B1, Why.RESET)
+    entry.watch_ends(B1, LossReason.RESET)
+    entry.watch_ends(B1, LossReason.RESET)
     assert entry.effects == [], "somebody is about to hold those layers"
-    entry.watch_ends(A1, Why.RESET)
+    entry.watch_ends(A1, LossReason.RESET)
     assert entry.effects == []
     entry.room.holders[LAST] = (B1, B2)
     entry.did(entry.core.tick(entry.core.deadline()))

@@ -12,9 +12,9 @@ import trio
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
-from meshd.chain.attempts import pack_ids  # noqa: E402  # after the check for the extra
 from meshd.chain.drafts import NgramDrafts  # noqa: E402
 from meshd.chain.request import GenerationRequest  # noqa: E402
+from meshd.chain.steps import pack_ids  # noqa: E402  # after the check for the extra
 from meshd.inference.engine import Opening, Run, Sampling  # noqa: E402
 from meshd.inference.worker.client import WorkerEngine  # noqa: E402
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId  # noqa: E402

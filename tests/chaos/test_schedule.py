@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.cli.chaos.schedule import LASTS_S, OUTAGE, Plan, Strike, strikes
+from meshd.cli.chaos.schedule import LASTS_S, OUTAGE, FaultPlan, Strike, strikes
 from meshd.vocabulary import LayerRange
 
 THIRDS: Mapping[str, LayerRange | None] = {
@@ -36,7 +36,7 @@ def covered(places: Mapping[str, LayerRange | None], gone: set[str]) -> set[int]
 @settings(deadline=None, max_examples=60)
 @given(seed=st.integers(0, 2**32), places=st.sampled_from([THIRDS, MIXED]), every_s=st.sampled_from([0.5, 2.0]))
 def test_a_replica_of_each_layer_is_left(seed: int, places: Mapping[str, LayerRange | None], every_s: float) -> None:
-    plan = Plan(120.0, every_s=every_s)
+    plan = FaultPlan(120.0, every_s=every_s)
     found = strikes(places, plan, seed)
     assert found == strikes(places, plan, seed)
     for at_s in {one.at_s for one in found}:
@@ -46,7 +46,7 @@ def test_a_replica_of_each_layer_is_left(seed: int, places: Mapping[str, LayerRa
 @settings(deadline=None, max_examples=40)
 @given(seed=st.integers(0, 2**32))
 def test_outages_take_one_whole_range_and_nothing_else(seed: int) -> None:
-    plan = Plan(240.0, outage_every_s=60.0)
+    plan = FaultPlan(240.0, outage_every_s=60.0)
     found = strikes(THIRDS, plan, seed)
     lost = [one for one in found if one.kind == OUTAGE]
     assert len(lost) == 4
@@ -62,7 +62,7 @@ def test_outages_take_one_whole_range_and_nothing_else(seed: int) -> None:
 
 
 def test_nobody_is_struck_twice_at_once() -> None:
-    found = strikes(THIRDS, Plan(600.0, outage_every_s=60.0), 7)
+    found = strikes(THIRDS, FaultPlan(600.0, outage_every_s=60.0), 7)
     for one in found:
         for other in found:
             if one is not other and set(one.nodes) & set(other.nodes):
@@ -70,7 +70,7 @@ def test_nobody_is_struck_twice_at_once() -> None:
 
 
 def test_ten_minutes_are_full_of_every_kind() -> None:
-    found = strikes(THIRDS, Plan(600.0, outage_every_s=60.0), 1)
+    found = strikes(THIRDS, FaultPlan(600.0, outage_every_s=60.0), 1)
     assert {one.kind for one in found} == {*LASTS_S, OUTAGE}
     assert len(found) > 250  # one every two seconds, but for moments at which nobody can be spared
     assert max(one.end_s for one in found) < 600.0 + 8.0
@@ -78,9 +78,9 @@ def test_ten_minutes_are_full_of_every_kind() -> None:
 
 @pytest.mark.parametrize("kinds", [("kill",), ("freeze", "kill")])
 def test_only_the_kinds_that_are_asked_for(kinds: tuple[str, ...]) -> None:
-    assert {one.kind for one in strikes(THIRDS, Plan(120.0, kinds=kinds), 3)} == set(kinds)
+    assert {one.kind for one in strikes(THIRDS, FaultPlan(120.0, kinds=kinds), 3)} == set(kinds)
 
 
 def test_a_room_without_spare_replicas_is_left_alone() -> None:
     lone: Mapping[str, LayerRange | None] = {"a": LayerRange(0, 15), "b": LayerRange(15, 30)}
-    assert strikes(lone, Plan(60.0), 1) == ()
+    assert strikes(lone, FaultPlan(60.0), 1) == ()

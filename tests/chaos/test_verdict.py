@@ -8,14 +8,14 @@ import pytest
 
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.schedule import OUTAGE, Strike
-from meshd.cli.chaos.verdict import Asked, Outage, judge, noticed_s, stalls
+from meshd.cli.chaos.verdict import ObservedRequest, Outage, judge, noticed_s, stalls
 from meshd.vocabulary import LayerRange
 
 EXPECTED = (1, 2, 3, 4)
 OUT = [Outage(LayerRange(10, 20), 50.0, 60.0)]
 
 
-def asked(**more: Any) -> Asked:
+def asked(**more: Any) -> ObservedRequest:
     plain: dict[str, Any] = {
         "began_s": 51.0,
         "ended_s": 52.0,
@@ -24,10 +24,10 @@ def asked(**more: Any) -> Asked:
         "times": ((51.1, 1), (51.2, 1), (51.3, 2)),
         "nodes": frozenset({"n1", "n2"}),
     }
-    return Asked(**{**plain, **more})
+    return ObservedRequest(**{**plain, **more})
 
 
-def unavailable(*gap: int, **more: Any) -> Asked:
+def unavailable(*gap: int, **more: Any) -> ObservedRequest:
     return asked(tokens=(), times=(), code="stage_unavailable", missing=(LayerRange(*gap),), **more)
 
 
@@ -48,7 +48,7 @@ def unavailable(*gap: int, **more: Any) -> Asked:
         (unavailable(10, 20, ended_s=61.0), verdict.FALSE_503),
     ],
 )
-def test_judged(one: Asked, outcome: str) -> None:
+def test_judged(one: ObservedRequest, outcome: str) -> None:
     assert judge(one, EXPECTED, OUT, deadline_s=60.0) == outcome
 
 

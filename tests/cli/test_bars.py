@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.cli.bars import bars, lines
+from meshd.cli.common import bars, lines
 from meshd.errors import UsageError
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from meshd.cli import local_room
 from meshd.cli.demo import _answer, _ended_by_signals, _places, _replicas
-from meshd.cli.local_room import LocalRoom, Node
+from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.client import Piece
 from meshd.errors import LocalError
 from meshd.models.hash_model import parse_hash_model
@@ -114,8 +114,8 @@ class Loading:
 
 
 def test_a_room_is_waited_for_while_its_layers_load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    room = LocalRoom("m", nodes={"n1": Node("n1", tmp_path / "n1", "127.0.0.1:1", "127.0.0.1:2", [])})
-    monkeypatch.setattr(Node, "alive", True)
+    room = LocalRoom("m", nodes={"n1": LocalNode("n1", tmp_path / "n1", "127.0.0.1:1", "127.0.0.1:2", [])})
+    monkeypatch.setattr(LocalNode, "alive", True)
     (tmp_path / "n1.log").write_text("")
 
     def wait(node: Loading) -> None:

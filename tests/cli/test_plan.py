@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import qspec, run
+from meshd.cli import models, run
 from meshd.cli.plan import devices_of
 from meshd.election.capacity import lane_budget, weight_budget
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from meshd.models.pull import Source
 from tests.doctor.documents import peer
 from tests.models.checkpoints import write_model
@@ -20,7 +20,7 @@ from tests.models.checkpoints import write_model
 def test_a_claim_beyond_any_device_counts_as_none(capacity_mb: float) -> None:
     """It comes from other devices: it must stop no election."""
     claimed = devices_of([peer("n1", None, capacity_mb=capacity_mb)], "d1")[0].capacity_mb
-    assert (weight_budget(claimed, Settings()), lane_budget(claimed, Settings())) == (0, 0)
+    assert (weight_budget(claimed, ElectionSettings()), lane_budget(claimed, ElectionSettings())) == (0, 0)
 
 
 def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
@@ -43,7 +43,7 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
 ) -> None:
     folder = write_model(tmp_path / "tiny")
     monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(qspec, "can_record", lambda _dtype: False)
+    monkeypatch.setattr(models, "can_record", lambda _dtype: False)
     monkeypatch.setattr("meshd.models.pull.recognise", lambda name: Source("folder", name, str(folder)))
     assert run(["plan", "tiny@int8", "--nodes", "2400", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"

@@ -10,7 +10,7 @@ import pytest
 
 from meshd.api.guards import Access, Guards
 from meshd.cli import run
-from meshd.cli.room import api_key, state_dir, urls_of
+from meshd.cli.common import api_key, state_dir, urls_of
 from meshd.config import default_state_dir
 from meshd.identity.mesh_key import MeshKey
 from meshd.identity.state_folder import StateFolder
@@ -59,7 +59,7 @@ def test_an_empty_address_is_not_this_device(command: list[str], capsys: pytest.
 
 def test_an_empty_variable_is_none(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setenv("MESHD_URL", "")
-    monkeypatch.setattr("meshd.cli.room.DEFAULT_URL", "http://127.0.0.1:9")
+    monkeypatch.setattr("meshd.cli.common.DEFAULT_URL", "http://127.0.0.1:9")
     assert run(["peers"]) == 1
     assert "http://127.0.0.1:9: " in capsys.readouterr().err
 

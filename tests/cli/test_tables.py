@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from meshd.cli import run
-from meshd.cli.room import console
+from meshd.cli.common import console
 from meshd.cli.tables import headline, hive_table, peers_table, status_table
 from tests.api.rig import Rig, served
 from tests.doctor.documents import hive, peer
@@ -90,7 +90,7 @@ def test_a_pipe_is_given_each_table(monkeypatch: pytest.MonkeyPatch, capsys: pyt
         if len(seen) == 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("meshd.cli.room.time.sleep", sleep)
+    monkeypatch.setattr("meshd.cli.common.time.sleep", sleep)
     with served(Rig()) as url:
         assert run(["hive", "--watch", "--url", url]) == 0
     assert ["layers" in table for table in seen] == [True, True]
@@ -101,7 +101,7 @@ def interrupted(_seconds: float) -> None:
 
 
 def test_ctrl_c_is_how_watching_ends_and_the_verdict_is_on_what_was_seen_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshd.cli.room.time.sleep", interrupted)
+    monkeypatch.setattr("meshd.cli.common.time.sleep", interrupted)
     with served(Rig()) as url:
         assert run(["peers", "--watch", "--url", url]) == 0
         assert run(["hive", "--watch", "--check", "--url", url]) == 3

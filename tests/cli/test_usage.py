@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import ask, run
-from meshd.cli.room import typed
+from meshd.cli.common import typed
 from meshd.client import Client, RequestFailed
 from tests.api.rig import Rig, served
 

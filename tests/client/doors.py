@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar
 import trio
 
 from meshd.client import AsyncClient, Client, Piece
-from meshd.client.talk import Message
+from meshd.client.answer import Message
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import pytest
 
-from meshd.api.node import Node
+from meshd.api.node import ApiNode
 from meshd.directory import Directory
 from meshd.vocabulary import NodeId, NodeStatus
 from tests.api.rig import Rig, member, served
@@ -52,7 +52,7 @@ def quiet(page_console: list[str]) -> list[str]:
 
 
 class HostileRig(Rig):
-    def node(self) -> Node:
+    def node(self) -> ApiNode:
         return replace(super().node(), routing=lambda _: routing())
 
 

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.api.node import Node, NodeFacts
+from meshd.api.node import ApiNode, NodeFacts
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import LayerRange, Loading
@@ -30,7 +30,7 @@ class TellingRig(Rig):
 
     told: str = ""
 
-    def node(self) -> Node:
+    def node(self) -> ApiNode:
         async def drain() -> None:
             self.log.emit(self.told, node=N2, name="n2")
 

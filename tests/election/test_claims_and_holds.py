@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.election.claims import Claim, ClaimBook
-from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, SendClaim
-from meshd.election.holds import (
+from meshd.election.claims import (
+    Claim,
+    ClaimBook,
     Grants,
     HoldAnswer,
     HoldRequest,
@@ -21,13 +21,13 @@ from meshd.election.holds import (
     hold_request_untrusted,
     whom_to_ask,
 )
-from meshd.election.settings import Settings
-from meshd.election.view import RoomView
+from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.settings import ElectionSettings
 from meshd.errors import BadFrame
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec
 from tests.election.specs import advert, hash_spec, node, spec
 
-S = Settings()
+S = ElectionSettings()
 HALF, OTHER = LayerRange(0, 15), LayerRange(15, 30)
 
 
@@ -141,7 +141,7 @@ class Play:
         number: int,
         *adverts: Advert,
         held: LayerRange | None = None,
-        settings: Settings = S,
+        settings: ElectionSettings = S,
         model: ModelSpec | None = None,
     ) -> None:
         self.number, self.now = number, 0.0

@@ -5,23 +5,23 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from meshd.election.capacity import Device, Sizes, weight_budget
-from meshd.election.coverage import counts, throughput
+from meshd.election.assign import counts, throughput
+from meshd.election.capacity import Participant, Sizes, weight_budget
 from meshd.election.rebalance import Move, best_move, still_worth
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import LayerRange
 from tests.election.specs import hash_spec, node, spec
-from tests.election.test_elect import random_room
+from tests.election.test_assign import random_room
 from tests.sim.election_room import Room
 
-S = Settings()
+S = ElectionSettings()
 
 
-def device(number: int, layers: tuple[int, int], capacity_mb: float = 200, layer_ms: float = 1.0) -> Device:
-    return Device(node(number), capacity_mb, layer_ms, LayerRange(*layers))
+def device(number: int, layers: tuple[int, int], capacity_mb: float = 200, layer_ms: float = 1.0) -> Participant:
+    return Participant(node(number), capacity_mb, layer_ms, LayerRange(*layers))
 
 
-def move(mine: Device, *others: Device, cooled: bool = True) -> Move | None:
+def move(mine: Participant, *others: Participant, cooled: bool = True) -> Move | None:
     return best_move(Sizes(spec()), mine, others, S, cooled=cooled)
 
 

@@ -1,4 +1,4 @@
-"""Links in memory: a net that can delay, cut, freeze and kill, for shells that speak `meshd.links.wire`.
+"""Links in memory: a net that can delay, cut, freeze and kill, for shells that speak `meshd.links.interface`.
 
 Time is trio's, so under a `MockClock` a second costs nothing. A killed node's links end at once for everybody; a frozen one
 keeps its links and is silent: what is sent to it, and what it sends, waits for the thaw. ``sent`` counts messages by (from,
@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from meshd.errors import LinkLost, PeerError
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.vocabulary import Endpoint, NodeId
 
 Inbound = tuple[NodeId, Message, "FakeStream"]
@@ -99,7 +99,7 @@ class FakeNet:
 
 
 class FakeLinks:
-    """`meshd.links.wire.Links` of one node."""
+    """`meshd.links.interface.Links` of one node."""
 
     def __init__(self, net: FakeNet, self_id: NodeId) -> None:
         self._net = net

@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from meshd.errors import LocalError, UsageError
 from meshd.fleet import agent
 from meshd.fleet.clones import Disk, clones, moved
 from meshd.fleet.hosts import Device
-from meshd.fleet.ledger import Entry, Ledger
+from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.rolling import REDUNDANCY_S, alone_with
 from meshd.fleet.rotate import barred_id, rings
 from meshd.fleet.wheels import ROOT, Cargo, build, find, fits
@@ -33,9 +33,9 @@ ID = "0123456789abcdef" * 2
 def test_of_two_disks_with_one_identity_the_known_device_keeps_it() -> None:
     k, other, none = Disk("k"), Disk("other"), Disk("")
     assert clones({ONE: k, TWO: k, THREE: other}, []) == {TWO: "one"}
-    assert clones({ONE: k, TWO: k}, [Entry(TWO, identity="k")]) == {ONE: "two"}
-    assert clones({ONE: k}, [Entry(THREE, identity="k")]) == {ONE: "three"}
-    assert clones({ONE: k, TWO: none}, [Entry(ONE, identity="k")]) == {}
+    assert clones({ONE: k, TWO: k}, [LedgerEntry(TWO, identity="k")]) == {ONE: "two"}
+    assert clones({ONE: k}, [LedgerEntry(THREE, identity="k")]) == {ONE: "three"}
+    assert clones({ONE: k, TWO: none}, [LedgerEntry(ONE, identity="k")]) == {}
     here, there = Disk("k", ("b8:27:eb:00:00:01",)), Disk("k", ("b8:27:eb:00:00:02",))
     assert clones({ONE: here, TWO: there}, []) == {TWO: "one"}
     assert moved({ONE: here, TWO: there, THREE: none}, []) == {}
@@ -43,7 +43,7 @@ def test_of_two_disks_with_one_identity_the_known_device_keeps_it() -> None:
 
 def test_a_device_under_another_address_is_no_copy() -> None:
     macs = ("b8:27:eb:00:00:01", "b8:27:eb:00:00:02")
-    known = [Entry(THREE, identity="k", macs=macs)]
+    known = [LedgerEntry(THREE, identity="k", macs=macs)]
     for seen in (macs, macs[:1], ("dc:a6:32:00:00:09", macs[1])):  # a USB adapter comes and goes
         assert clones({ONE: Disk("k", seen)}, known) == {}
         assert moved({ONE: Disk("k", seen)}, known) == {ONE: THREE}
@@ -64,7 +64,7 @@ def test_devices_one_step_apart_know_each_others_first_key(old: list[str], new: 
 
 
 def test_a_node_is_barred_by_any_of_its_names(tmp_path: Path) -> None:
-    ledger = Ledger(tmp_path, [Entry(ONE, ID, "n1"), Entry(TWO, "f" * 32, "n2"), Entry(THREE)])
+    ledger = Ledger(tmp_path, [LedgerEntry(ONE, ID, "n1"), LedgerEntry(TWO, "f" * 32, "n2"), LedgerEntry(THREE)])
     assert barred_id(ledger, "one") == barred_id(ledger, "n1") == barred_id(ledger, ID) == (ID, ONE)
     assert barred_id(ledger, "e" * 32) == ("e" * 32, None)
     for word in ("three", "nobody"):
@@ -73,7 +73,7 @@ def test_a_node_is_barred_by_any_of_its_names(tmp_path: Path) -> None:
 
 
 def test_a_room_whose_nodes_have_all_just_been_restarted_is_given_time_to_move() -> None:
-    election = Settings()
+    election = ElectionSettings()
     looks_again_s = 1.25 * election.move_every_s + election.claim_s + election.hold_answer_s
     assert election.cool_down_s + looks_again_s + 60 <= REDUNDANCY_S  # to fetch and load
 
@@ -113,9 +113,9 @@ def test_the_ledger_remembers(tmp_path: Path) -> None:
     folder = tmp_path / "fleet"
     ledger = Ledger.load(folder)
     ledger.flags = "--no-mdns"
-    ledger.put(Entry(ONE, ID, "n1"))
-    ledger.put(Entry(Device("two", "pi", 22, "0..15", 900, ("--threads", "2"))))
-    ledger.put(Entry(ONE, ID, "renamed"))
+    ledger.put(LedgerEntry(ONE, ID, "n1"))
+    ledger.put(LedgerEntry(Device("two", "pi", 22, "0..15", 900, ("--threads", "2"))))
+    ledger.put(LedgerEntry(ONE, ID, "renamed"))
     ledger.save()
     ledger.set_key(["mesh-key-v1:A"])
     ledger.set_rotation({"new": "mesh-key-v1:B"})

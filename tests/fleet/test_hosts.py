@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.errors import UsageError
 from meshd.fleet.command import main
 from meshd.fleet.hosts import Device, gather, parse, read_file, settings_of
-from meshd.fleet.ledger import Entry, Ledger
+from meshd.fleet.ledger import Ledger, LedgerEntry
 
 NAMES = st.from_regex(r"[a-z][a-z0-9-]{0,10}", fullmatch=True)
 
@@ -157,7 +157,7 @@ def test_a_slip_on_the_command_line_is_named(
 
 def test_a_list_without_devices_never_means_the_whole_fleet(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ledger = Ledger(tmp_path)
-    ledger.put(Entry(Device("127.0.0.1", port=1)))
+    ledger.put(LedgerEntry(Device("127.0.0.1", port=1)))
     ledger.save()
     empty = tmp_path / "empty.txt"
     empty.write_text("# pi@one\n")

@@ -17,7 +17,7 @@ from meshd.fleet.device.facts import key_hash
 from meshd.fleet.device.shell import Done, Trouble
 from meshd.fleet.equip import Equipping, Wish
 from meshd.fleet.hosts import Device
-from meshd.fleet.ledger import Entry, Ledger
+from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.settings import settings, text_of
 from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.work import Fleet
@@ -141,7 +141,7 @@ def test_a_device_that_leaves_keeps_no_key_whatever_cannot_be_undone(monkeypatch
 def test_a_device_that_got_another_address_stays_who_it_is(tmp_path: Path) -> None:
     ledger, device = Ledger(tmp_path), Asker(untold=False)
     ledger.set_key([KEY])
-    ledger.put(Entry(Device("before"), "f" * 32, "n", "i", ("b8:27:eb:00:00:01",)))
+    ledger.put(LedgerEntry(Device("before"), "f" * 32, "n", "i", ("b8:27:eb:00:00:01",)))
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
     Equipping(fleet, [], Wish(model="m"), CARGO, tmp_path).run()
     assert (fleet.outcomes[0].error, "identity" in device.asked) == ("", False)

@@ -11,9 +11,9 @@ import pytest
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import addresses, advert_wire, peers_file
+from meshd.gossip import addresses, messages, seeds
 from meshd.gossip.addresses import Interface, advertised, interfaces
-from meshd.gossip.transport import Transport
+from meshd.gossip.transport import UdpTransport
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.gossip.world import ADVERT, OTHER
 
@@ -113,17 +113,17 @@ def test_live_peers_are_remembered_by_the_address_that_works(tmp_path: Path) -> 
         Member(ADVERT, via="mdns"),
         Member(ADVERT, state=NodeStatus.DEAD, source=Endpoint("10.0.0.10", 8091)),
     ]
-    peers_file.write(path, peers_file.addresses(members))
-    assert peers_file.read(path) == [source, ADVERT.addresses[0]]
+    seeds.write_peers(path, seeds.addresses_to_remember(members))
+    assert seeds.read_peers(path) == [source, ADVERT.addresses[0]]
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b"7", b'{"a": 1}', b'["10.0.0.1"]', b"\xff\xfe", b"[" * 70_000])
 def test_a_damaged_file_of_peers_is_an_empty_one(tmp_path: Path, damage: bytes) -> None:
     path = tmp_path / "peers.json"
     path.write_bytes(damage)
-    assert peers_file.read(path) == []
-    assert peers_file.read(tmp_path / "absent.json") == []
-    peers_file.write(tmp_path / "no" / "folder" / "peers.json", [])
+    assert seeds.read_peers(path) == []
+    assert seeds.read_peers(tmp_path / "absent.json") == []
+    seeds.write_peers(tmp_path / "no" / "folder" / "peers.json", [])
 
 
 @pytest.mark.parametrize("host", ["1.2.3.4%\0", "1.2.3.4%eth0", "mini\x1b[31m", "fe80::1%\0", "a name", "mini%lan", ""])
@@ -131,22 +131,20 @@ def test_what_is_no_host_is_refused_wherever_it_comes_from(host: str) -> None:
     with pytest.raises(ValueError, match="is not HOST:PORT"):
         Endpoint.parse(f"[{host}]:8091" if ":" in host else f"{host}:8091")
     with pytest.raises(BadDatagram, match="is not a host"):
-        advert_wire.decode_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1)
+        messages.advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1)
 
 
 @pytest.mark.parametrize("host", ["mini-3.lan", "1.2.3.4", "fe80::1%eth0", "2001:db8::7"])
 def test_what_is_a_host_is_read(host: str) -> None:
     told = Endpoint(host, 8091)
     assert Endpoint.parse(str(told)) == told
-    assert advert_wire.decode_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1).addresses == (
-        told,
-    )
+    assert messages.advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1).addresses == (told,)
 
 
 def test_no_address_can_end_who_sends_to_it() -> None:
     """And none is looked up: that would block every other peer."""
     sockets = [socket.socket(family, socket.SOCK_DGRAM) for family in (socket.AF_INET, socket.AF_INET6)]
-    transport = Transport(sockets)
+    transport = UdpTransport(sockets)
     try:
         for host in ("1.2.3.4%\0", "1.2.3.4%name", "name"):
             assert not transport.send(Endpoint(host, 9), b"x"), host

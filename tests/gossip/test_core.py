@@ -9,12 +9,11 @@ import msgpack
 import pytest
 
 from meshd.errors import BadDatagram
-from meshd.gossip import health_wire, statement, wire
+from meshd.gossip import messages
 from meshd.gossip.core import GossipCore
-from meshd.gossip.effects import Changed, Check, Effect, Event, Exchange, Send
-from meshd.gossip.limits import MAX_COUNT
+from meshd.gossip.messages import MAX_COUNT, Accusation, Jam, Kind, SignedAdvert
 from meshd.gossip.settings import GossipSettings
-from meshd.gossip.wire import Accusation, Jam, Kind, Word
+from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
 from tests.gossip.world import ADVERT, HEALTH, stated
 from tests.sim.gossip_net import endpoint, fake_sign, fake_verify, node_id
@@ -33,21 +32,23 @@ def core(i: int = 0, now: float = 0.0, settings: GossipSettings = SETTINGS) -> G
 def word(i: int, *, incarnation: int = 0, epoch: int = 1) -> bytes:
     """A datagram of node ``i`` that says who it is."""
     said, blob = stated(replace(advert(i), incarnation=incarnation, epoch=epoch))
-    return wire.assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[wire.pack_word(Word(said.encoded, blob))])
+    return messages.assemble(
+        Kind.NEWS, seq=0, digest=said.digest, rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))]
+    )
 
 
 def accusing(accuser: int, subject: int, *, incarnation: int = 0, dead: bool = False) -> bytes:
     said, _ = stated(advert(accuser))
-    rumour = wire.pack_accusation(Accusation(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
-    return wire.assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[rumour])
+    rumour = messages.pack_accusation(Accusation(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
+    return messages.assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[rumour])
 
 
 def events(effects: list[Effect]) -> list[tuple[str, NodeId]]:
     return [(e.name, e.node) for e in effects if isinstance(e, Event)]
 
 
-def sent(effects: list[Effect]) -> list[tuple[Endpoint, wire.Datagram]]:
-    return [(e.to, wire.decode_untrusted(e.payload)) for e in effects if isinstance(e, Send)]
+def sent(effects: list[Effect]) -> list[tuple[Endpoint, messages.Datagram]]:
+    return [(e.to, messages.datagram_untrusted(e.payload)) for e in effects if isinstance(e, SendDatagram)]
 
 
 def met(*others: int) -> GossipCore:
@@ -89,12 +90,12 @@ def test_a_member_that_cannot_be_read_any_more_dies_of_silence() -> None:
 def test_a_stranger_is_asked_who_it_is_and_then_known() -> None:
     c = core()
     said, _ = stated(advert(1))
-    ping = wire.assemble(Kind.PING, seq=5, digest=said.digest)
+    ping = messages.assemble(Kind.PING, seq=5, digest=said.digest)
     answers = sent(c.receive(ping, node_id(1), endpoint(1), 0.1))
     assert (endpoint(1), Kind.PULL) in [(to, d.kind) for to, d in answers]
     ack = next(d for _, d in answers if d.kind is Kind.ACK)
     assert ack.seq == 5
-    assert any(isinstance(r, Word) for r in ack.rumours)
+    assert any(isinstance(r, SignedAdvert) for r in ack.rumours)
     assert c.members(0.1)[1:] == []
     assert events(c.receive(word(1), node_id(1), endpoint(1), 0.2)) == [("join", node_id(1))]
     (member,) = c.members(0.5)[1:]
@@ -106,8 +107,11 @@ def test_a_stranger_is_asked_who_it_is_and_then_known() -> None:
 def test_relayed_facts_never_count_as_hearing() -> None:
     c = met(1)
     said, blob = stated(advert(2))
-    relayed = wire.assemble(
-        Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[wire.pack_word(Word(said.encoded, blob))]
+    relayed = messages.assemble(
+        Kind.NEWS,
+        seq=0,
+        digest=stated(advert(1))[0].digest,
+        rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))],
     )
     c.receive(relayed, node_id(1), endpoint(1), 1.0)
     member = next(m for m in c.members(9.0) if m.node_id == node_id(2))
@@ -121,8 +125,8 @@ def test_a_forged_statement_changes_nothing_and_the_rest_is_read() -> None:
     real, blob = stated(replace(advert(2), epoch=9))
     forged = real.encoded[:-1] + bytes([real.encoded[-1] ^ 1])
     good, good_blob = stated(advert(3))
-    both = [wire.pack_word(Word(forged, blob)), wire.pack_word(Word(good.encoded, good_blob))]
-    datagram = wire.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=both)
+    both = [messages.pack_word(SignedAdvert(forged, blob)), messages.pack_word(SignedAdvert(good.encoded, good_blob))]
+    datagram = messages.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=both)
     c.receive(datagram, node_id(1), endpoint(1), 0.2)
     assert {m.advert.name for m in c.members(0.2)} == {"n0", "n1", "n3"}
     assert c.forged == 1
@@ -135,7 +139,7 @@ def test_an_accusation_of_ourselves_is_refuted_to_whoever_brought_it() -> None:
     assert c.advert.incarnation == 1
     (to, news) = next((to, d) for to, d in sent(effects) if d.kind is Kind.NEWS)
     assert to == endpoint(1)
-    assert isinstance(news.rumours[0], Word)
+    assert isinstance(news.rumours[0], SignedAdvert)
     again = c.receive(accusing(1, 0), node_id(1), endpoint(1), 1.1)  # an old one: answered, not outbid
     assert c.advert.incarnation == 1
     assert sent(again)
@@ -155,7 +159,7 @@ def test_suspect_then_dead_then_back_with_a_higher_incarnation() -> None:
 def test_whoever_we_think_dead_is_told_at_once_when_it_speaks() -> None:
     c = met(1, 2, 3)
     c.receive(accusing(1, 2, dead=True), node_id(1), endpoint(1), 2.0)
-    ping = wire.assemble(Kind.PING, seq=9, digest=stated(advert(2))[0].digest)
+    ping = messages.assemble(Kind.PING, seq=9, digest=stated(advert(2))[0].digest)
     told = [r for to, d in sent(c.receive(ping, node_id(2), endpoint(2), 3.0)) if to == endpoint(2) for r in d.rumours]
     assert Accusation(node_id(2), 1, 0, node_id(0), dead=True) in told
 
@@ -201,7 +205,9 @@ def test_a_higher_epoch_replaces_the_run_at_once_and_its_address_with_it() -> No
     c = met(1, 2)
     moved = replace(advert(1), epoch=2, addresses=(endpoint(1, 7),))
     said, blob = stated(moved)
-    news = wire.assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[wire.pack_word(Word(said.encoded, blob))])
+    news = messages.assemble(
+        Kind.NEWS, seq=0, digest=said.digest, rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))]
+    )
     assert events(c.receive(news, node_id(1), endpoint(1, 7), 1.0)) == [("join", node_id(1))]
     assert c.addresses_of(node_id(1)) == (endpoint(1, 7),)
     c.receive(word(1), node_id(1), endpoint(1), 1.1)  # a late packet of the old run
@@ -225,7 +231,9 @@ def relayed(said: Advert) -> bytes:
     """Node 1 passes on what ``said`` is the advert of."""
     word, blob = stated(said)
     about = stated(advert(1))[0]
-    return wire.assemble(Kind.NEWS, seq=0, digest=about.digest, rumours=[wire.pack_word(Word(word.encoded, blob))])
+    return messages.assemble(
+        Kind.NEWS, seq=0, digest=about.digest, rumours=[messages.pack_word(SignedAdvert(word.encoded, blob))]
+    )
 
 
 @pytest.mark.parametrize(("epoch", "ours"), [(0, (1, 0)), (1, (1, 5)), (7, (7, 5))])
@@ -241,8 +249,8 @@ def test_another_run_with_our_key_is_looked_for_where_it_says_it_is(epoch: int, 
 
 def test_an_accusation_of_a_later_run_with_our_key_is_answered_by_asking_for_its_word() -> None:
     c = met(1)
-    packed = wire.pack_accusation(Accusation(node_id(0), 9, 3, node_id(1)))
-    accused = wire.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[packed])
+    packed = messages.pack_accusation(Accusation(node_id(0), 9, 3, node_id(1)))
+    accused = messages.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[packed])
     effects = c.receive(accused, node_id(1), endpoint(1), 1.0)
     assert (endpoint(1), (node_id(0),)) in [(to, tuple(d.wants)) for to, d in sent(effects) if d.kind is Kind.PULL]
     assert events(effects) == []
@@ -252,8 +260,8 @@ def test_a_second_device_with_a_members_key_hears_of_the_first_and_both_are_show
     c = met(1)
     ((to, told),) = sent(c.doubled(node_id(1), endpoint(66), 1.0))
     assert to == endpoint(66)
-    statement, blob = stated(advert(1))
-    assert Word(statement.encoded, blob) in told.rumours
+    messages, blob = stated(advert(1))
+    assert SignedAdvert(messages.encoded, blob) in told.rumours
     assert conflicts(c.doubled(node_id(1), endpoint(66), 1.5)) == []
     effects = c.doubled(node_id(1), endpoint(66), 2.5)
     assert conflicts(effects) == [[str(endpoint(1)), str(endpoint(66))]]
@@ -316,7 +324,7 @@ def test_draining_and_leaving_are_told_to_everybody_directly() -> None:
     assert {to for to, _ in goodbye} == told
     other = core(1)
     other.receive(word(0), node_id(0), endpoint(0), 0.1)
-    payload = next(e.payload for e in c.leave(0.4) if isinstance(e, Send))
+    payload = next(e.payload for e in c.leave(0.4) if isinstance(e, SendDatagram))
     assert events(other.receive(payload, node_id(0), endpoint(0), 0.5)) == [("left", node_id(0))]
     assert other.state_of(node_id(0)) is NodeStatus.LEFT
 
@@ -327,7 +335,7 @@ def test_a_jam_is_told_at_once_and_told_on() -> None:
     c.set_health(HEALTH, 1.0)
     c.set_health(replace(HEALTH, jammed=True), 2.0)
     effects = c.tick(2.03)
-    payload = next(e.payload for e in effects if isinstance(e, Send))
+    payload = next(e.payload for e in effects if isinstance(e, SendDatagram))
     told = other.receive(payload, node_id(0), endpoint(0), 2.04)
     assert Changed() in told
     assert next(m for m in other.members(2.1) if m.node_id == node_id(0)).health.jammed
@@ -345,8 +353,10 @@ def test_a_jam_that_comes_back_is_not_told_again() -> None:
         effects = [(source, effect) for source, one in cores.items() for effect in one.tick(now)]
         while effects:
             source, effect = effects.pop()
-            if isinstance(effect, Send):
-                told += [now for rumour in wire.decode_untrusted(effect.payload).rumours if isinstance(rumour, Jam)]
+            if isinstance(effect, SendDatagram):
+                told += [
+                    now for rumour in messages.datagram_untrusted(effect.payload).rumours if isinstance(rumour, Jam)
+                ]
                 sender = cores[source].node_id
                 answers = cores[effect.to].receive(effect.payload, sender, source, now)
                 effects += [(effect.to, answer) for answer in answers]
@@ -359,13 +369,13 @@ def test_health_of_others_is_passed_on_with_its_age() -> None:
     while c.deadline() < 1.0:
         c.tick(c.deadline())
     said = stated(advert(1))[0]
-    record = health_wire.encode(node_id(1), HEALTH, 0.0)
-    c.receive(wire.assemble(Kind.NEWS, seq=0, digest=said.digest, health=[record]), node_id(1), endpoint(1), 1.0)
+    record = messages.encode_health(node_id(1), HEALTH, 0.0)
+    c.receive(messages.assemble(Kind.NEWS, seq=0, digest=said.digest, health=[record]), node_id(1), endpoint(1), 1.0)
     c.set_health(Health(), 1.0)
     passed = []
     while c.deadline() < 3.0:
         now = c.deadline()
-        passed += [(now, h) for _, d in sent(c.tick(now)) for h in d.health if h.who == health_wire.who(node_id(1))]
+        passed += [(now, h) for _, d in sent(c.tick(now)) for h in d.health if h.who == messages.who(node_id(1))]
     assert passed
     assert all(h.health == HEALTH for _, h in passed)
     assert all(now - 1.0 <= h.age_s + 1e-6 <= now - 0.89 for now, h in passed)
@@ -417,7 +427,7 @@ def test_a_device_that_slept_for_long_brings_back_nobody_it_has_not_heard_since(
     effects = sleeper.resumed(SETTINGS.tombstone_s, 10.0)
     effects += sleeper.tick(10.2)
     for effect in effects:
-        if isinstance(effect, Send) and effect.to == endpoint(2):
+        if isinstance(effect, SendDatagram) and effect.to == endpoint(2):
             other.receive(effect.payload, node_id(0), endpoint(0), 10.2)
     exchange(11.0)
     assert other.state_of(node_id(1)) is None
@@ -491,15 +501,17 @@ def test_a_statement_counts_though_its_advert_cannot_be_read() -> None:
     """What its owner signed must not be believed by halves: one that left leaves the ring, and is forgotten in the end."""
     c = met(1, 2)
     blob = msgpack.packb({"n": "no name"})
-    gone = statement.make(node_id(1), 1, 1, statement.short_hash(blob), left=True, sign=fake_sign(node_id(1)))
-    news = wire.assemble(Kind.NEWS, seq=0, digest=gone.digest, rumours=[wire.pack_word(Word(gone.encoded, blob))])
+    gone = messages.make(node_id(1), 1, 1, messages.short_hash(blob), left=True, sign=fake_sign(node_id(1)))
+    news = messages.assemble(
+        Kind.NEWS, seq=0, digest=gone.digest, rumours=[messages.pack_word(SignedAdvert(gone.encoded, blob))]
+    )
     assert events(c.receive(news, node_id(1), endpoint(1), 1.0)) == [("left", node_id(1))]
     assert events(c.receive(news, node_id(1), endpoint(1), 1.1)) == []
     assert c.state_of(node_id(1)) is NodeStatus.LEFT
     assert c.live_peers == 1
     while c.deadline() < SETTINGS.tombstone_s + 2.0:
         now = c.deadline()
-        told = [r for _, d in sent(c.tick(now)) for r in d.rumours if isinstance(r, Word)]
+        told = [r for _, d in sent(c.tick(now)) for r in d.rumours if isinstance(r, SignedAdvert)]
         assert all(r.advert is None for r in told if r.statement == gone.encoded)
         c.heard(node_id(2), now)
     assert c.state_of(node_id(1)) is None
@@ -514,7 +526,7 @@ def test_nobody_is_accused_of_what_it_cannot_have_said(incarnation: int, dead: b
     accusation = accusing(1, 0, incarnation=incarnation, dead=dead)
     answers = sent(victim.receive(accusation, node_id(1), endpoint(1), 1.0))
     assert victim.advert.incarnation == 0
-    assert any(isinstance(r, Word) for _, d in answers for r in d.rumours)
+    assert any(isinstance(r, SignedAdvert) for _, d in answers for r in d.rumours)
     other.receive(accusation, node_id(1), endpoint(1), 1.0)
     assert other.state_of(node_id(0)) is NodeStatus.ALIVE
 

@@ -7,8 +7,8 @@ from functools import reduce
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.gossip.membership import MAX_ACCUSERS, Belief, Rank, from_accusation, merge
-from meshd.gossip.wire import Accusation
+from meshd.gossip.member import MAX_ACCUSERS, Belief, Rank, from_accusation, merge
+from meshd.gossip.messages import Accusation
 from tests.gossip.world import ADVERT, OTHER, beliefs, node, stated
 
 

@@ -8,14 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.gossip.candidates import MAX_CANDIDATES, Candidates
-from meshd.gossip.guard import Guard
-from meshd.gossip.jam import JamJudge
-from meshd.gossip.ring import ROUNDS, Ring
-from meshd.gossip.rumours import Rumours
+from meshd.gossip.member import begin
+from meshd.gossip.seeds import MAX_CANDIDATES, Seeds
 from meshd.gossip.settings import PRESETS, GossipSettings
-from meshd.gossip.suspicion import begin
-from meshd.gossip.timers import Timers
+from meshd.gossip.state import ROUNDS, Guard, Ring, Rumours, Timers
+from meshd.node.health import JamDetector
 from meshd.vocabulary import Endpoint, Health, NodeId
 from tests.gossip.world import ME, OTHER, node
 
@@ -204,7 +201,7 @@ def test_a_loop_that_did_not_run_is_a_pause() -> None:
 
 
 def test_candidates_are_bounded_and_joins_are_kept() -> None:
-    candidates = Candidates()
+    candidates = Seeds()
     asked = Endpoint("10.0.0.1", 8091)
     assert candidates.add([asked, asked], "join") == [asked]
     crowd = [Endpoint("10.1.0.1", 1000 + i) for i in range(2 * MAX_CANDIDATES)]
@@ -224,14 +221,14 @@ def test_candidates_are_bounded_and_joins_are_kept() -> None:
 
 
 def test_jam_needs_two_bad_samples_and_four_good_ones() -> None:
-    judge = JamJudge(cores=2)
+    judge = JamDetector(cores=2)
     bad, good = Health(ram_free_mb=10, ram_total_mb=1000), Health(ram_free_mb=500, ram_total_mb=1000)
     assert [judge.judge(h, 0.0) for h in (bad, good, bad, bad)] == [False, False, False, True]
     assert [judge.judge(h, 0.0) for h in (good, good, good, bad, good, good, good, good)] == [True] * 7 + [False]
 
 
 def test_between_the_two_limits_nothing_changes() -> None:
-    judge = JamJudge(cores=2)
+    judge = JamDetector(cores=2)
     between = Health(ram_free_mb=45, ram_total_mb=1000)
     assert not any(judge.judge(between, 0.0) for _ in range(5))
     for _ in range(2):
@@ -249,11 +246,11 @@ def test_between_the_two_limits_nothing_changes() -> None:
     ],
 )
 def test_each_cause_counts(health: Health, lag_s: float, cause: str) -> None:
-    assert JamJudge(cores=2).causes(health, lag_s) == [cause]
+    assert JamDetector(cores=2).causes(health, lag_s) == [cause]
 
 
 def test_mains_power_forgives_an_empty_battery() -> None:
-    assert JamJudge(cores=2).causes(Health(battery_pct=3, on_ac=True), 0.0) == []
+    assert JamDetector(cores=2).causes(Health(battery_pct=3, on_ac=True), 0.0) == []
 
 
 # --- settings

@@ -16,16 +16,15 @@ import trio
 
 from meshd.directory import Member
 from meshd.errors import LocalError
-from meshd.gossip import peers_file, transport
-from meshd.gossip.node import STREAM_KINDS, GossipOptions, GossipService
+from meshd.gossip import seeds, transport
+from meshd.gossip.service import STREAM_KINDS, GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.gossip.transport import UdpSocket
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import NodeKey
+from meshd.identity.node_key import NodeKey, Signer, verify_untrusted
 from meshd.identity.sealed import Opener, Sealer
-from meshd.identity.signing import Signer, verify_untrusted
+from meshd.links.handshake import LinkTls
 from meshd.links.pool import LinkPool, listen
-from meshd.links.tls import LinkTls
 from meshd.vocabulary import Advert, Endpoint, NodeId, NodeStatus
 
 RING = KeyRing((MeshKey(b"m" * 32),))
@@ -270,7 +269,7 @@ def test_remembered_peers_are_tried_at_the_next_start(tmp_path: Path) -> None:
         a, b = Device("a"), Device("b")
         async with room(a) as nursery:
             path = tmp_path / "peers.json"
-            peers_file.write(path, [a.endpoint])
+            seeds.write_peers(path, [a.endpoint])
             await start(nursery, b, (), options=GossipOptions(mdns=False, sample_health=False, remembered=path))
             await b.until(lambda: b.sees(a, NodeStatus.ALIVE))
             assert b.members[a.node_id].via == "remembered"

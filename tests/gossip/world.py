@@ -6,9 +6,9 @@ import hashlib
 
 from hypothesis import strategies as st
 
-from meshd.gossip import advert_wire, statement
-from meshd.gossip.membership import Belief, Rank
-from meshd.gossip.statement import Statement
+from meshd.gossip import messages
+from meshd.gossip.member import Belief, Rank
+from meshd.gossip.messages import Statement
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId
 from tests.sim.gossip_net import fake_sign, node_id
 
@@ -54,12 +54,12 @@ HEALTH = Health(
 
 def stated(advert: Advert, *, left: bool = False) -> tuple[Statement, bytes]:
     """A signed statement and the blob it names."""
-    blob = advert_wire.encode(advert)
-    made = statement.make(
+    blob = messages.encode_advert(advert)
+    made = messages.make(
         advert.node_id,
         advert.epoch,
         advert.incarnation,
-        statement.short_hash(blob),
+        messages.short_hash(blob),
         left=left,
         sign=fake_sign(advert.node_id),
     )
@@ -126,7 +126,7 @@ def beliefs(draw: st.DrawFn) -> Belief:
     epoch, incarnation = draw(st.integers(0, 2)), draw(st.integers(0, 2))
     rank = draw(st.sampled_from(Rank))
     if rank in (Rank.ALIVE, Rank.LEFT):
-        said = statement.make(OTHER, epoch, incarnation, b"8 bytes!", left=rank is Rank.LEFT, sign=fake_sign(OTHER))
+        said = messages.make(OTHER, epoch, incarnation, b"8 bytes!", left=rank is Rank.LEFT, sign=fake_sign(OTHER))
         return Belief(epoch, incarnation, rank, statement=said)
     return Belief(epoch, incarnation, rank, (draw(st.sampled_from([ME, THIRD, node_id(3)])),))
 

@@ -17,7 +17,7 @@ from meshd.daemon import Daemon
 from meshd.errors import StateError
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.node.key_watch import watch_key
+from meshd.node.links import watch_key
 
 
 def ring(number: int) -> KeyRing:

@@ -3,8 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.identity.node_key import NodeKey
-from meshd.identity.signing import SIGNATURE_BYTES, Signer, verify_untrusted
+from meshd.identity.node_key import SIGNATURE_BYTES, NodeKey, Signer, verify_untrusted
 
 KEY, OTHER = NodeKey.generate(), NodeKey.generate()
 

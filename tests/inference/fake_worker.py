@@ -12,8 +12,8 @@ from typing import Any
 from meshd.errors import ModelRefused
 from meshd.inference.engine import Ran
 from meshd.inference.worker import messages, process
-from meshd.inference.worker.link import Call, Withdrawn, WorkerLink
-from meshd.links.wire import Message
+from meshd.inference.worker.link import Withdrawn, WorkerCall, WorkerLink
+from meshd.links.interface import Message
 
 
 def main() -> None:
@@ -29,7 +29,7 @@ def main() -> None:
                 answer(link, arrival)
 
 
-def answer(link: WorkerLink, call: Call) -> None:
+def answer(link: WorkerLink, call: WorkerCall) -> None:
     match call.message.kind:
         case messages.LOAD:
             load(link, call)
@@ -44,7 +44,7 @@ def answer(link: WorkerLink, call: Call) -> None:
             link.reply(call.stream, Message(messages.ROWS, body=call.message.body))
 
 
-def load(link: WorkerLink, call: Call) -> None:
+def load(link: WorkerLink, call: WorkerCall) -> None:
     match os.environ.get("FAKE_WORKER"):
         case "die":
             print("no such instruction", file=sys.stderr, flush=True)

@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import Busy
-from meshd.inference.scheduler import Batcher, Limits, Slice, chunk_rows
+from meshd.inference.scheduler import Batcher, BatchLimits, Slice, chunk_rows
 
-LIMITS = Limits(max_batch=4, short_rows=4, prefill_rows=32, block_rows=8, max_queue=1000)
+LIMITS = BatchLimits(max_batch=4, short_rows=4, prefill_rows=32, block_rows=8, max_queue=1000)
 
 
 def drain(batcher: Batcher[int]) -> list[list[Slice[int]]]:
@@ -56,7 +56,7 @@ def test_decoders_do_not_starve_a_prompt_nor_a_prompt_decoders() -> None:
 
 
 def test_queue_is_bounded_in_runs_and_bytes() -> None:
-    batcher: Batcher[int] = Batcher(Limits(max_queue=2, max_queue_bytes=100))
+    batcher: Batcher[int] = Batcher(BatchLimits(max_queue=2, max_queue_bytes=100))
     batcher.offer(0, "a", start=0, n=1, emit=1, size_bytes=500)  # alone, even a large one is taken
     with pytest.raises(Busy):
         batcher.offer(1, "b", start=0, n=1, emit=1, size_bytes=1)
@@ -80,7 +80,7 @@ def test_chunks_shrink_on_slow_devices_to_whole_blocks() -> None:
 
 def test_limits_without_room_for_both_kinds_are_refused() -> None:
     with pytest.raises(ValueError, match="room"):
-        Limits(max_batch=1)
+        BatchLimits(max_batch=1)
 
 
 runs = st.lists(
@@ -98,7 +98,7 @@ runs = st.lists(
 @settings(max_examples=200, deadline=None)
 @given(runs, st.integers(2, 6), st.integers(1, 64), st.integers(1, 16))
 def test_order_budget_and_progress(work: list[tuple[int, int, int, int]], batch: int, rows: int, block: int) -> None:
-    limits = Limits(max_batch=batch, short_rows=4, prefill_rows=rows, block_rows=block)
+    limits = BatchLimits(max_batch=batch, short_rows=4, prefill_rows=rows, block_rows=block)
     batcher: Batcher[int] = Batcher(limits)
     for tag, (session, start, n, emit) in enumerate(work):
         batcher.offer(tag, session, start=start, n=n, emit=min(emit, n))
@@ -127,7 +127,7 @@ def test_order_budget_and_progress(work: list[tuple[int, int, int, int]], batch:
 @given(st.integers(1, 12), st.integers(0, 6), st.integers(2, 5))
 def test_no_session_starves(decoders: int, prompts: int, batch: int) -> None:
     """With endless work everywhere, every session is served within one round of its kind."""
-    limits = Limits(max_batch=batch, short_rows=4, prefill_rows=8, block_rows=8, max_queue=1000)
+    limits = BatchLimits(max_batch=batch, short_rows=4, prefill_rows=8, block_rows=8, max_queue=1000)
     batcher: Batcher[int] = Batcher(limits)
     sizes = {f"d{i}": 1 for i in range(decoders)} | {f"p{i}": 400 for i in range(prompts)}
     owner: dict[int, str] = {}

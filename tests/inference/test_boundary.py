@@ -12,7 +12,7 @@ from meshd.errors import NeedRows
 from meshd.inference.engine import EngineInfo
 from meshd.inference.worker.client import WorkerEngine
 from meshd.links.frame import MAX_BODY_BYTES
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 SPEC = ModelSpec("wide", "d", "bf16", 4, 4096, 9, (1,) * 4, 1, 1, True, 8, 64)

@@ -25,12 +25,12 @@ from meshd.errors import (
 )
 from meshd.inference.engine import Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
-from meshd.inference.worker.link import Call, Vitals, Withdrawn
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.sessions import SILENT_S
 from meshd.inference.worker.stage import Item
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
 VOCAB = 50
@@ -122,13 +122,13 @@ class CountingStage:
 class Desk:
     """Stands for the link: what goes in, what was answered."""
 
-    inbox: deque[Call | Withdrawn] = field(default_factory=deque)
+    inbox: deque[WorkerCall | Withdrawn] = field(default_factory=deque)
     replies: dict[int, Message | None] = field(default_factory=dict)
     errors: dict[int, Exception] = field(default_factory=dict)
     next_stream: int = 1
     waiting: int = 0
 
-    def take(self, timeout_s: float) -> Sequence[Call | Withdrawn]:
+    def take(self, timeout_s: float) -> Sequence[WorkerCall | Withdrawn]:
         taken = list(self.inbox)
         self.inbox.clear()
         return taken
@@ -154,7 +154,7 @@ class Bench:
     def ask(self, message: Message) -> int:
         stream = self.desk.next_stream
         self.desk.next_stream += 2
-        self.desk.inbox.append(Call(stream, message, self.now))
+        self.desk.inbox.append(WorkerCall(stream, message, self.now))
         return stream
 
     def run(self, session: str, start: int, ids: Sequence[int], **more: Any) -> int:

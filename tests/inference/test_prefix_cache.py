@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from meshd.inference.prefix_cache import BLOCK_TOKENS, Chain, PrefixCache, chain_of, usable_tokens
+from meshd.inference.prefix_cache import BLOCK_TOKENS, PrefixCache, PrefixKeys, chain_of, usable_tokens
 
 FACTS = ("digest", "arith", "0..4", "tenant")
 
@@ -18,7 +18,7 @@ def pack(ids: list[int]) -> bytes:
     return struct.pack(f"<{len(ids)}i", *ids)
 
 
-def chain(*blocks: int, tail: tuple[int, ...] = (), facts: tuple[str, ...] = FACTS) -> Chain:
+def chain(*blocks: int, tail: tuple[int, ...] = (), facts: tuple[str, ...] = FACTS) -> PrefixKeys:
     """Each number is a block of 32 such ids; ``tail`` are ids that do not fill one."""
     return chain_of(facts, pack([*(block for block in blocks for _ in range(BLOCK_TOKENS)), *tail]))
 
@@ -103,7 +103,7 @@ def test_what_was_used_longest_ago_goes_first_and_age_ends_all() -> None:
 def test_off_keeps_nothing() -> None:
     assert not cache_of(budget=0).wants(chain(1), 1, 0.0)
     assert not cache_of(budget=10).wants(chain(1), 11, 0.0)
-    assert not cache_of().wants(Chain(), 1, 0.0)
+    assert not cache_of().wants(PrefixKeys(), 1, 0.0)
 
 
 @given(st.integers(0, 120))

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import Chain, PrefixCache, chain_of
-from meshd.inference.worker.sessions import GROW_TOKENS, IDLE_S, SILENT_S, LastRow, Session, Sessions
+from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of
+from meshd.inference.worker.sessions import GROW_TOKENS, IDLE_S, SILENT_S, LastRow, Sessions, WorkerSession
 from meshd.vocabulary import LayerRange, SessionId
 
 WHOLE = LayerRange(0, 4)
@@ -51,7 +51,7 @@ def run(
     *,
     layers: LayerRange = WHOLE,
     reserve: int = 0,
-) -> Session[FakeState]:
+) -> WorkerSession[FakeState]:
     opened = sessions.open(SessionId(name), layers, start=start, n=n, prompt_len=n, reserve_tokens=reserve, now=now)
     opened.state.have = start + n
     opened.state.nbytes = opened.state.have * len(layers)
@@ -196,7 +196,7 @@ def kept_table(budget: int, prefix_budget: int) -> Sessions[FakeState]:
     return Sessions(budget, new=lambda layers: FakeState(len(layers)), prefixes=PrefixCache(prefix_budget, ttl_s=100.0))
 
 
-def prompt_of(blocks: int) -> Chain:
+def prompt_of(blocks: int) -> PrefixKeys:
     return chain_of(("d",), bytes(4 * 32 * blocks))
 
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame
-from meshd.links.flow import BULK_EVERY, STREAM_WINDOW_BYTES, Outbox, ReceiveWindow, SendWindow
-from meshd.links.frame import MAX_CREDIT_BYTES, MAX_DATA_BYTES, Data, End, Ping
+from meshd.links.frame import MAX_CREDIT_BYTES, MAX_DATA_BYTES, Data, Fin, Ping
+from meshd.links.multiplex import BULK_EVERY, STREAM_WINDOW_BYTES, Outbox, ReceiveWindow, SendWindow
 
 
 def data(stream: int, tag: int, size: int) -> Data:
@@ -72,7 +72,7 @@ def test_a_stream_without_credit_waits_and_lets_others_pass() -> None:
     outbox.open(3)
     for tag in range(17):
         outbox.push(data(1, tag, MAX_DATA_BYTES))
-    outbox.push(End(1))
+    outbox.push(Fin(1))
     for _ in range(16):
         assert outbox.pop() is not None
     assert outbox.pop() is None
@@ -81,7 +81,7 @@ def test_a_stream_without_credit_waits_and_lets_others_pass() -> None:
     assert outbox.pop() is None
     outbox.grant(1, MAX_DATA_BYTES)
     assert outbox.pop() == data(1, 16, MAX_DATA_BYTES)
-    assert outbox.pop() == End(1)
+    assert outbox.pop() == Fin(1)
 
 
 def test_closing_drops_what_waits_and_late_credit_means_nothing() -> None:

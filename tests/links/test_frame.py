@@ -19,8 +19,8 @@ from meshd.links.frame import (
     PREFIX_BYTES,
     Cancel,
     Data,
-    End,
     Err,
+    Fin,
     Frame,
     FrameDecoder,
     Goaway,
@@ -33,7 +33,7 @@ from meshd.links.frame import (
     encode,
     message_frames,
 )
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 
 plain = st.recursive(
     st.none()
@@ -51,7 +51,7 @@ nonces = st.integers(0, 2**64 - 1)
 frames = st.one_of(
     st.builds(Head, streams, st.text(max_size=20), maps, st.integers(0, MAX_BODY_BYTES)),
     st.builds(Data, streams, st.binary(min_size=1, max_size=300)),
-    st.builds(End, streams),
+    st.builds(Fin, streams),
     st.builds(Window, streams, st.integers(1, MAX_CREDIT_BYTES)),
     st.builds(Cancel, streams),
     st.builds(Err, streams, st.text(max_size=20), st.text(max_size=60), maps),

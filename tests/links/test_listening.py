@@ -5,9 +5,9 @@ import trio
 import trio.testing
 
 from meshd.errors import StreamCancelled
-from meshd.links.peer_stream import SEND_AHEAD_BYTES, PeerStream
-from meshd.links.wire import Message
-from tests.links.test_peer_link import ends, run
+from meshd.links.interface import Message
+from meshd.links.link import SEND_AHEAD_BYTES, PeerStream
+from tests.links.test_link import ends, run
 
 
 def test_a_listener_gets_every_message_in_order_and_then_the_end() -> None:

@@ -12,8 +12,8 @@ from meshd.links.frame import (
     MAX_BODY_BYTES,
     Cancel,
     Data,
-    End,
     Err,
+    Fin,
     FrameDecoder,
     Goaway,
     Head,
@@ -21,6 +21,7 @@ from meshd.links.frame import (
     Pong,
     encode,
 )
+from meshd.links.interface import Message
 from meshd.links.multiplex import (
     MAX_STREAMS,
     MAX_UNFETCHED,
@@ -28,14 +29,13 @@ from meshd.links.multiplex import (
     Cancelled,
     Ended,
     Event,
-    Failed,
     GoingAway,
     Multiplexer,
-    Opened,
     Pinged,
     Ponged,
+    StreamFailed,
+    StreamOpened,
 )
-from meshd.links.wire import Message
 
 
 def pair() -> tuple[Multiplexer, Multiplexer]:
@@ -50,7 +50,7 @@ def pass_on(source: Multiplexer, target: Multiplexer) -> list[Event]:
     return events
 
 
-def raw(*sent: Head | Data | End | Cancel | Ping | Err) -> bytes:
+def raw(*sent: Head | Data | Fin | Cancel | Ping | Err) -> bytes:
     return b"".join(bytes(buffer) for frame in sent for buffer in encode(frame))
 
 
@@ -59,7 +59,7 @@ def test_a_request_and_its_answer() -> None:
     stream = a.open(Message("ask", {"n": 1}, b"rows"))
     a.end(stream)
     opened, ended = pass_on(a, b)
-    assert isinstance(opened, Opened)
+    assert isinstance(opened, StreamOpened)
     assert opened.inbound.message == Message("ask", {"n": 1}, b"rows")
     assert ended == Ended(stream)
     b.consumed(stream, opened.inbound)
@@ -81,7 +81,7 @@ def test_a_body_larger_than_the_window_needs_no_reader() -> None:
         events += pass_on(a, b)
         pass_on(b, a)
     (opened,) = events
-    assert isinstance(opened, Opened)
+    assert isinstance(opened, StreamOpened)
     assert opened.inbound.message.body == body
 
 
@@ -90,11 +90,11 @@ def test_unread_messages_stop_the_sender_until_they_are_read() -> None:
     stream = a.open(Message("first"))
     for n in range(64):
         a.send(stream, Message("next", {"n": n}, bytes(60_000)))
-    inbox: deque[Opened | Arrived] = deque()
+    inbox: deque[StreamOpened | Arrived] = deque()
 
     def exchange() -> None:
         for _ in range(40):
-            inbox.extend(event for event in pass_on(a, b) if isinstance(event, (Opened, Arrived)))
+            inbox.extend(event for event in pass_on(a, b) if isinstance(event, (StreamOpened, Arrived)))
             pass_on(b, a)
 
     exchange()
@@ -116,7 +116,7 @@ def test_an_error_arrives_as_its_class_after_the_messages_before_it() -> None:
     b.fail(stream, NeedRows(17))
     arrived, failed = pass_on(b, a)
     assert isinstance(arrived, Arrived)
-    assert isinstance(failed, Failed)
+    assert isinstance(failed, StreamFailed)
     assert isinstance(failed.error, NeedRows)
     assert failed.error.have == 17
     assert a.streams == b.streams == 0
@@ -138,7 +138,7 @@ def test_a_stream_that_never_left_is_not_cancelled_at_the_peer() -> None:
     assert not a.has_output
     kept = a.open(Message("kept"))
     (opened,) = pass_on(a, b)
-    assert isinstance(opened, Opened)
+    assert isinstance(opened, StreamOpened)
     assert opened.stream == kept
 
 
@@ -160,7 +160,7 @@ def test_streams_reach_the_peer_in_the_order_they_were_opened() -> None:
     for _ in range(200):
         events += pass_on(a, b)
         pass_on(b, a)
-    assert sorted(event.stream for event in events if isinstance(event, Opened)) == opened
+    assert sorted(event.stream for event in events if isinstance(event, StreamOpened)) == opened
 
 
 @pytest.mark.parametrize(
@@ -171,8 +171,8 @@ def test_streams_reach_the_peer_in_the_order_they_were_opened() -> None:
         raw(Head(1, "k", {}, 5), Head(1, "k", {}, 0)),
         raw(Head(1, "k", {}, 1), Data(1, b"xx")),
         raw(Head(1, "k", {}, 0), Data(1, b"x")),
-        raw(Head(1, "k", {}, 5), End(1)),
-        raw(Head(1, "k", {}, 0), End(1), Head(1, "k", {}, 0)),
+        raw(Head(1, "k", {}, 5), Fin(1)),
+        raw(Head(1, "k", {}, 0), Fin(1), Head(1, "k", {}, 0)),
     ],
 )
 def test_what_is_out_of_place_is_a_bad_frame(hostile: bytes) -> None:
@@ -205,7 +205,7 @@ def test_declared_bodies_above_the_links_budget_are_refused() -> None:
     b = Multiplexer(dialler=False)
     events = b.receive_untrusted(raw(*[Head(1 + 2 * n, "k", {}, MAX_BODY_BYTES) for n in range(5)]))
     (failed,) = events
-    assert isinstance(failed, Failed)
+    assert isinstance(failed, StreamFailed)
     assert isinstance(failed.error, Busy)
     assert b.receive_untrusted(raw(Cancel(1))) == [Cancelled(1)]
     assert b.receive_untrusted(raw(Head(11, "k", {}, MAX_BODY_BYTES))) == []
@@ -241,7 +241,7 @@ def test_after_goaway_running_streams_finish_and_new_ones_are_refused() -> None:
     events = pass_on(b, a)
     assert events[0] == GoingAway("drain")
     assert any(isinstance(event, Arrived) and event.stream == running for event in events)
-    assert any(isinstance(event, Failed) and event.stream == crossing for event in events)
+    assert any(isinstance(event, StreamFailed) and event.stream == crossing for event in events)
     with pytest.raises(LinkLost, match="drain"):
         a.open(Message("new"))
 
@@ -256,7 +256,7 @@ class End_:  # noqa: N801  # the name End is the frame's
 
     def take(self, raw_bytes: bytes) -> None:
         for event in self.mux.receive_untrusted(raw_bytes):
-            if isinstance(event, (Opened, Arrived)):
+            if isinstance(event, (StreamOpened, Arrived)):
                 self.got.setdefault(event.stream, []).append(event.inbound.message.body)
                 self.mux.consumed(event.stream, event.inbound)
             elif isinstance(event, Ended):

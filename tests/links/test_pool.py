@@ -16,12 +16,11 @@ from meshd.errors import LinkLost, LocalError, PeerError, WrongPeer
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.identity.node_key import NodeKey
-from meshd.links.hello import Greeting
-from meshd.links.peer_link import LinkTiming, PeerLink
+from meshd.links.handshake import Greeting, LinkTls
+from meshd.links.interface import Links, Message
+from meshd.links.link import LinkTiming, PeerLink
 from meshd.links.pool import LinkPool, PoolSettings, bound, listen
-from meshd.links.tls import LinkTls
 from meshd.links.transport import TlsTransport
-from meshd.links.wire import Links, Message
 from meshd.vocabulary import Endpoint, NodeId
 
 KEYS = [NodeKey.generate() for _ in range(3)]

@@ -17,17 +17,17 @@ import trio
 from meshd.cli import run
 from meshd.errors import ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, write_slice
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.models.digest import verify_shard
-from meshd.models.gguf.architectures import Layout, cached_values, layout_of, part_metadata, stride_of
+from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import MANIFEST_FILE, write_manifest
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore, StoredModel
-from meshd.node import share_wire
+from meshd.sharing import messages
 from meshd.vocabulary import LayerRange, NodeId
-from tests.models.test_share import Neighbour, Room
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
+from tests.sharing.test_fetch import Neighbour, Room
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ def test_layers_come_from_a_neighbour_and_an_older_version_gets_none(kept: Store
             assert stored.disk_bytes < 0.8 * kept.disk_bytes
 
             link = await room.links.get(neighbour.node_id)
-            stream = await link.open(Message(share_wire.MANIFEST, {"digest": kept.spec.digest}))
+            stream = await link.open(Message(messages.MANIFEST, {"digest": kept.spec.digest}))
             with pytest.raises(ModelNotFound):
                 await stream.receive()
 
@@ -209,8 +209,8 @@ def test_a_part_lists_its_own_windows() -> None:
     assert part["gemma3.attention.sliding_window_pattern"] == [1, 0, 1]
     assert part["gemma3.attention.head_count_kv"] == [4, 5, 6]
     assert part["gemma3.block_count"] == 3
-    assert layout_of(gemma, LayerRange(5, 6)) == Layout((5, 0), range(1))  # the library wants a layer that has one
-    assert layout_of(gemma, LayerRange(11, 12)) == Layout((0, 11), range(1, 2))
+    assert layout_of(gemma, LayerRange(5, 6)) == BlockLayout((5, 0), range(1))  # the library wants a layer that has one
+    assert layout_of(gemma, LayerRange(11, 12)) == BlockLayout((0, 11), range(1, 2))
 
 
 def test_keys_and_values_are_counted_by_the_kind_of_each_layer():

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import run
+from meshd.election import service
 from meshd.errors import ModelNotFound, UsageError
 from meshd.identity.state_folder import StateFolder
 from meshd.models.names import find_model
 from meshd.models.pull import pull, recognise
 from meshd.models.store import ModelStore
-from meshd.node import last_range
 from tests.models.checkpoints import write_model
 
 KNOWN = ["smollm2-135m", "smollm2-135m@int8", "Qwen/Qwen3-0.6B", "My-Model", "one/Same", "two/Same"]
@@ -84,7 +84,7 @@ def test_removing_a_model_that_is_served_warns(
 ) -> None:
     state = tmp_path / "state"
     spec = store.get(f"My-Model{dtype}").spec
-    last_range.write(state, spec.digest, spec.whole)
+    service.write_last_range(state, spec.digest, spec.whole)
     with StateFolder(state):
         assert run(["rm", "My-Model", "--state-dir", str(state)]) == 0
     said = capsys.readouterr()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshd.config import load
-from meshd.node.access import guards_of
+from meshd.node.listen import guards_of
 
 
 def test_the_devices_own_name_is_good_whatever_its_label(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.node import route_memory
-from meshd.node.route_memory import EVERY_S, remember_routes
+from meshd.routing import memory
 from meshd.routing.bandit import BanditPlanner
+from meshd.routing.memory import EVERY_S, remember_routes
 
 
 def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -20,7 +20,7 @@ def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatc
     def write(_path: Path, _data: bytes) -> None:
         written.append(threading.current_thread() is threading.main_thread())
 
-    monkeypatch.setattr(route_memory, "write_whole", write)
+    monkeypatch.setattr(memory, "write_whole", write)
 
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:

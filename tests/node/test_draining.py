@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.node.draining import Draining
+from meshd.node.health import Draining
 from meshd.vocabulary import Health
 
 

@@ -12,7 +12,7 @@ import pytest
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.models.hash_model import parse_hash_model
-from meshd.node.gap_watch import GapWatch
+from meshd.node.alarms import GapWatch
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")

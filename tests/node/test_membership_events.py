@@ -6,9 +6,8 @@ import io
 from types import SimpleNamespace
 
 from meshd.daemon import Daemon
-from meshd.directory import Member
+from meshd.directory import Member, Roster
 from meshd.eventlog import EventLog
-from meshd.roster import Roster
 from meshd.vocabulary import Advert, Health, NodeId
 
 ME, FIRST, SECOND = (NodeId(digit * 32) for digit in "012")

@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost
-from meshd.links.wire import Links
-from meshd.node.next_links import keep_links
+from meshd.links.interface import Links
+from meshd.node.links import keep_links
 from meshd.vocabulary import Endpoint, NodeId
 
 PEER = NodeId("1" * 32)

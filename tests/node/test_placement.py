@@ -8,7 +8,7 @@ from meshd.device import Gpu, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
 from meshd.inference.llama_engine.devices import unused_features
-from meshd.node.model import Served
+from meshd.models.store import LocalModel
 from meshd.node.placement import Placement, _listed_by, choose, place
 from meshd.vocabulary import MB
 from tests.election.specs import spec
@@ -33,7 +33,7 @@ def test_the_gpu_and_its_capacity(settings, gpus, wanted):
 
 
 def test_an_engine_without_gpus_refuses_one(tmp_path):
-    served = Served(spec(), tmp_path)
+    served = LocalModel(spec(), tmp_path)
     assert trio.run(place, Config(), served, PROCESSOR) == PROCESSOR
     with pytest.raises(UsageError, match="--device cuda: m is computed on the CPU only"):
         trio.run(place, Config(device="cuda"), served, PROCESSOR)

@@ -15,9 +15,9 @@ from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.errors import EngineFailed, LocalError, ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.text.client import TextEngine
-from meshd.node.model import Served
+from meshd.models.store import LocalModel
 from meshd.node.placement import Placement
-from meshd.node.serving import Serving, rooms_digest
+from meshd.node.serving import ServedModel, rooms_digest
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.election.specs import advert, node, spec
 
@@ -30,7 +30,7 @@ def test_a_model_that_only_the_dead_served_is_not_the_rooms() -> None:
     assert rooms_digest(Directory(node(1)).replace(old)) == ""
 
 
-def a_serving(config: Config, **parts: Any) -> Serving:
+def a_serving(config: Config, **parts: Any) -> ServedModel:
     room = Directory(node(1)).replace([Member(advert(2, 200, (0, 15)))])
     given: dict[str, Any] = {
         "keeper": None,
@@ -41,14 +41,14 @@ def a_serving(config: Config, **parts: Any) -> Serving:
         "on_change": lambda: None,
         "worker_said": lambda _line: None,
     }
-    return Serving(config, SimpleNamespace(), Placement(200), **{**given, **parts})  # type: ignore[arg-type]  # no identity needed
+    return ServedModel(config, SimpleNamespace(), Placement(200), **{**given, **parts})  # type: ignore[arg-type]  # no identity needed
 
 
 @pytest.mark.parametrize(("error", "most"), [(StoreFull("full"), 3), (ModelNotFound("nobody can be reached"), 100)])
 def test_a_full_disk_does_not_fetch_again_and_again(tmp_path: Path, error: Exception, most: int) -> None:
     asked: list[float] = []
 
-    async def meet(_digest: str) -> Served:
+    async def meet(_digest: str) -> LocalModel:
         asked.append(trio.current_time())
         raise error
 
@@ -109,10 +109,10 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
             raise error
         return "text"
 
-    async def found() -> Served:
-        return Served(spec(), tmp_path)
+    async def found() -> LocalModel:
+        return LocalModel(spec(), tmp_path)
 
-    async def main() -> Serving:
+    async def main() -> ServedModel:
         serving = a_serving(Config(state_dir=tmp_path))
         serving._find = found  # type: ignore[method-assign]
         serving._elect = lambda _spec: trio.sleep_forever()  # type: ignore[assignment,method-assign]

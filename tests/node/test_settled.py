@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.inference.keeper import Held
+from meshd.inference.supervisor import StageState
+from meshd.node.advert import settled, state_of
 from meshd.node.join_check import mesh_port_untrusted
-from meshd.node.status import settled, state_of
 
 
 @pytest.mark.parametrize(
@@ -21,12 +21,12 @@ from meshd.node.status import settled, state_of
     ],
 )
 def test_an_observer(named: bool, found: bool, why: str, expects: bool, over: bool) -> None:
-    state, reason = state_of(Held("observer"), draining="", named=named, found=found, pinned=False, why=why)
+    state, reason = state_of(StageState("observer"), draining="", named=named, found=found, pinned=False, why=why)
     assert settled(state, reason, expects=expects) is over
 
 
 def test_what_it_waits_for_is_told() -> None:
-    state, reason = state_of(Held("observer"), draining="", named=True, found=False, pinned=False, why="")
+    state, reason = state_of(StageState("observer"), draining="", named=True, found=False, pinned=False, why="")
     assert (state, "neighbours" in reason) == ("starting", True)
 
 

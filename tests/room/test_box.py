@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from meshd.cli.chaos.box import boxed
-from meshd.cli.chaos.experiment import Experiment, Load, trace
+from meshd.cli.chaos.experiment import Experiment, Workload, trace
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.chaos.schedule import Plan
+from meshd.cli.chaos.schedule import FaultPlan
 from meshd.vocabulary import LayerRange
 from tests.rooms import FLAGS, LAYERS, MODEL, PATIENCE_S, PROMPT, expected
 
@@ -22,8 +22,8 @@ SETTLE_S = 4.0
 
 
 def test_every_answer_is_right_whatever_is_struck() -> None:
-    load = Load([PROMPT], max_tokens=24, clients=2, calm_s=0.0, after_s=0.5, patience_s=PATIENCE_S)
-    plan = Plan(8.0, every_s=1.0, settle_s=SETTLE_S)
+    load = Workload([PROMPT], max_tokens=24, clients=2, calm_s=0.0, after_s=0.5, patience_s=PATIENCE_S)
+    plan = FaultPlan(8.0, every_s=1.0, settle_s=SETTLE_S)
     with boxed(MODEL, PLACES, *FLAGS) as box:
         report = Experiment(box, PLACES, plan, load, seed=7).run()
         assert not report.faults(), [trace(report, asked, box) for _, asked in report.faults()]

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from meshd.cli.chaos.box import Box, boxed
-from meshd.cli.chaos.experiment import Experiment, Load, trace
+from meshd.cli.chaos.experiment import Experiment, Workload, trace
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.chaos.schedule import Plan
+from meshd.cli.chaos.schedule import FaultPlan
 from meshd.vocabulary import LayerRange
 from tests.rooms import FLAGS, LAYERS, PATIENCE_S, mapped_bytes, tried
 
@@ -83,8 +83,8 @@ class Watch:
 @pytest.mark.skipif(bool(lacking()), reason=lacking() or "has all it needs")
 def test_an_hour_of_churn_leaves_nothing_behind() -> None:
     seconds = 60.0 * float(os.environ.get("SOAK_MINUTES", "60"))
-    load = Load(["Tell me of the sea. " * 4, "Count the stars: " * 4], clients=4, calm_s=5.0, after_s=30.0)
-    plan = Plan(seconds, every_s=4.0, safe=SAFE)
+    load = Workload(["Tell me of the sea. " * 4, "Count the stars: " * 4], clients=4, calm_s=5.0, after_s=30.0)
+    plan = FaultPlan(seconds, every_s=4.0, safe=SAFE)
     with boxed(MODEL, PLACES, *FLAGS) as box, Watch(box) as watch:
         report = Experiment(box, PLACES, plan, load, seed=int(os.environ.get("SOAK_SEED", "1"))).run()
         assert not report.faults(), [trace(report, asked, box) for _, asked in report.faults()[:3]]

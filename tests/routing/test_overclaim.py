@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshd.directory import Member
-from meshd.election.elect import elect
-from meshd.election.settings import Settings
+from meshd.election.assign import elect
+from meshd.election.settings import ElectionSettings
 from meshd.routing.overclaim import HOPS, OVERCLAIM, Overclaims, as_delivered
 from meshd.vocabulary import LayerRange, NodeId
 from tests.election.specs import advert, hash_spec
@@ -72,7 +72,10 @@ def test_an_overclaimer_gets_no_wider_range_than_its_measured_speed_earns() -> N
     def range_of(layer_ms: float, claim_ratio: float | None = None) -> LayerRange | None:
         boaster = Member(advert(2, 360, layer_ms=layer_ms), claim_ratio=claim_ratio)
         return elect(
-            sizes, [honest, as_delivered(boaster)], boaster.node_id, Settings(target_replicas=1, lane_fraction=0.0)
+            sizes,
+            [honest, as_delivered(boaster)],
+            boaster.node_id,
+            ElectionSettings(target_replicas=1, lane_fraction=0.0),
         )
 
     assert range_of(2.0) == range_of(0.2, claim_ratio=0.1)

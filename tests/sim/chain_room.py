@@ -1,7 +1,7 @@
 """A room in virtual time: the chain's cores, the hash model and a network that can do anything.
 
-Every node has the real `Hops`, every request the real `Session`; only engines' durations, the network and the directory's delay
-are made up. Events are (time, order, what). ``trace`` is the newest events, one a line, for when a run fails.
+Every node has the real `HopTable`, every request the real `Session`; only engines' durations, the network and the directory's
+delay are made up. Events are (time, order, what). ``trace`` is the newest events, one a line, for when a run fails.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 
 from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Begin, Compute, Emit, Fail, Failover, Finish, Forget, ReadLog, Recovered, Send, Watch
-from meshd.chain.hops import Failed, Held, Hops, Kept, Missing, Outcome, Rows
-from meshd.chain.messages import ChainMessage, Lost, Need, Opened, Progress, Reply, Why
-from meshd.chain.replicas import DirectoryReplicas
+from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply
+from meshd.chain.recovery import DirectoryReplicas
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session
 from meshd.directory import Directory, Member
@@ -44,7 +44,7 @@ class SimNode:
     id: NodeId
     layers: LayerRange | None
     step_s: float
-    hops: Hops
+    hops: HopTable
     sessions: HashSessions | None = None
     alive: bool = True
     frozen_at: float | None = None
@@ -110,17 +110,17 @@ class SimRoom:
     # --- the room -----------------------------------------------------------------------------------------------------
 
     def add(self, number: int, layers: LayerRange | None, *, step_s: float = 0.002, arith: str = "hash") -> SimNode:
-        node = SimNode(node_id(number), layers, step_s, Hops(node_id(number)), arith=arith)
+        node = SimNode(node_id(number), layers, step_s, HopTable(node_id(number)), arith=arith)
         self.nodes[node.id] = node
         self._power(node)
         self.publish()
         return node
 
     def _power(self, node: SimNode) -> None:
-        node.hops = Hops(node.id)
+        node.hops = HopTable(node.id)
         node.wake_at = math.inf
         if node.layers:
-            node.hops.held = Held(DIGEST, node.layers, node.generation, windows=node.arith == "hash")
+            node.hops.held = HeldLayers(DIGEST, node.layers, node.generation, windows=node.arith == "hash")
             node.sessions = HashSessions(self.stage, node.layers, kv_bytes=1 << 30, bytes_per_token_layer=64)
 
     def publish(self) -> None:
@@ -167,7 +167,7 @@ class SimRoom:
         node.generation += 1
         node.epoch += 1
         self.after(NOTICE_S, self.publish)
-        self._broken(node.id, Why.RESET)
+        self._broken(node.id, LossReason.RESET)
 
     def restart(self, number: int) -> None:
         node = self.nodes[node_id(number)]
@@ -211,7 +211,7 @@ class SimRoom:
 
         def lost() -> None:
             if pair in self.cuts:
-                self._tell_broken(pair[0], pair[1], Why.SILENT)
+                self._tell_broken(pair[0], pair[1], LossReason.SILENT)
 
         self.after(2.0, lost)
 
@@ -219,12 +219,12 @@ class SimRoom:
         self.note("MEND", a, b)
         self.cuts.discard((node_id(a), node_id(b)))
 
-    def _broken(self, node: NodeId, why: Why) -> None:
+    def _broken(self, node: NodeId, why: LossReason) -> None:
         for other in list(self.nodes):
             if other != node:
                 self.after(self.latency_s, lambda other=other: self._tell_broken(other, node, why))  # type: ignore[misc] # bound now
 
-    def _tell_broken(self, teller: NodeId, node: NodeId, why: Why, attempt: int | None = None) -> None:
+    def _tell_broken(self, teller: NodeId, node: NodeId, why: LossReason, attempt: int | None = None) -> None:
         """The links of ``teller`` to ``node`` are gone."""
 
         def tell() -> None:
@@ -365,7 +365,7 @@ class SimRoom:
 
         def refused() -> None:
             if not one.over:
-                effects = one.core.unreachable(watch.node, Why.REFUSED, self.now, ticket=watch.ticket)
+                effects = one.core.unreachable(watch.node, LossReason.REFUSED, self.now, ticket=watch.ticket)
                 self._session_effects(one, effects)
 
         self.after(2 * self.latency_s, lambda: self.at_node(one.entry, refused))
@@ -426,7 +426,7 @@ class SimRoom:
             return
         if not self.nodes[to].alive:
             attempt = getattr(message, "attempt", None)
-            self.after(2 * self.latency_s, lambda: self._tell_broken(source, to, Why.REFUSED, attempt))
+            self.after(2 * self.latency_s, lambda: self._tell_broken(source, to, LossReason.REFUSED, attempt))
             return
         for delay in self.lossy() if self.lossy else [0.0]:
             at = self.now + self.latency_s * self.rng.uniform(0.5, 1.5) + delay
@@ -459,13 +459,13 @@ def _outcome(sessions: HashSessions, job: Begin | Compute | ReadLog, now: float)
     try:
         if isinstance(job, Compute):
             return sessions.run(job.run, now)
-        return Rows(sessions.boundary(job.session, job.layers, job.start, job.end))
+        return LoggedRows(sessions.boundary(job.session, job.layers, job.start, job.end))
     except NeedRows as error:
         return Missing(error.have)
     except Busy as error:
-        return Failed(Why.FULL, error.message)
+        return RunFailed(LossReason.FULL, error.message)
     except RangeNotHeld as error:
-        return Failed(Why.STALE, error.message)
+        return RunFailed(LossReason.STALE, error.message)
 
 
 def _word(word: object) -> str:

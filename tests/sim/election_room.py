@@ -12,11 +12,10 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from random import Random
 
+from meshd.election.assign import counts
 from meshd.election.claims import Claim
-from meshd.election.coverage import counts
-from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, SendClaim
-from meshd.election.settings import Settings
-from meshd.election.view import RoomView
+from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
 from tests.election.specs import advert, node
 
@@ -46,9 +45,9 @@ class Room:
     """Nodes are numbered from 1."""
 
     def __init__(
-        self, spec: ModelSpec, *, seed: int = 1, settings: Settings | None = None, load_s: float = 4.0
+        self, spec: ModelSpec, *, seed: int = 1, settings: ElectionSettings | None = None, load_s: float = 4.0
     ) -> None:
-        self.spec, self.settings, self.load_s = spec, settings or Settings(), load_s
+        self.spec, self.settings, self.load_s = spec, settings or ElectionSettings(), load_s
         self.rng = Random(seed)
         self.now = 0.0
         self.nodes: dict[NodeId, SimNode] = {}

@@ -17,13 +17,11 @@ from functools import cache
 from random import Random
 from typing import Final
 
-from meshd.gossip import exchange, peers_file
+from meshd.gossip import messages, seeds
 from meshd.gossip.core import GossipCore
-from meshd.gossip.effects import Changed, Check, Effect, Event, Exchange, Send
-from meshd.gossip.exchange import Message, Step
-from meshd.gossip.rumours import Rumours
+from meshd.gossip.messages import ExchangeMessage, ExchangeStep, SignedAdvert
 from meshd.gossip.settings import GossipSettings
-from meshd.gossip.wire import Word
+from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, Rumours, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
 
 SEAL_BYTES: Final = 60
@@ -149,11 +147,11 @@ class SimNet:
         """Nodes 0..count-1 that have known each other for long: for rooms whose formation would take most of a test."""
         for index in range(count):
             self.start(index)
-        words: list[Word] = []
+        words: list[SignedAdvert] = []
         for node in self.nodes.values():
-            said = exchange.decode_untrusted(self.core(node.index).exchange_begin(), node_id(node.index))
+            said = messages.exchange_untrusted(self.core(node.index).exchange_begin(), node_id(node.index))
             words += said.words
-        news = exchange.encode(Message(Step.NEWS, tuple(words)))
+        news = messages.encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words)))
         for node in self.nodes.values():
             core = self.core(node.index)
             core.exchange_serve(node_id(node.index), news, self.local(node))
@@ -189,7 +187,7 @@ class SimNet:
         node = self.nodes[index]
         if node.core is not None:
             known = node.core.members(self.local(node))
-            node.remembered = peers_file.addresses(known) or node.remembered
+            node.remembered = seeds.addresses_to_remember(known) or node.remembered
         node.core = None
 
     def unplug(self, index: int) -> None:
@@ -296,7 +294,7 @@ class SimNet:
         """Do what a core asked for, then see when it wants to be woken."""
         for effect in effects:
             match effect:
-                case Send():
+                case SendDatagram():
                     self._send(node, effect.to, effect.payload)
                 case Check():
                     self._check(node, effect)
@@ -393,7 +391,7 @@ class SimNet:
         self.at(there, arrived)
 
     def _exchange(self, node: SimNode, exchange: Exchange) -> None:
-        target = next((self.by_address[e] for e in exchange.endpoints if e in self.by_address), None)
+        target = next((self.by_address[e] for e in messages.endpoints if e in self.by_address), None)
         if target is None or target == node.index or node.core is None:
             return
         caller, me = node.core, node_id(node.index)

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from meshd.election.settings import Settings
+from meshd.election.settings import ElectionSettings
 from tests.election.specs import hash_spec, node, spec
 from tests.sim.election_room import Room
 
@@ -98,7 +98,7 @@ def test_a_pinned_node_loads_at_once_and_never_moves() -> None:
 
 def test_two_replicas_that_would_both_leave_do_not_both_leave() -> None:
     for seed in range(20):
-        room = Room(spec(), seed=seed, settings=replace(Settings(), cool_down_s=5.0))
+        room = Room(spec(), seed=seed, settings=replace(ElectionSettings(), cool_down_s=5.0))
         for number in (1, 2):
             room.join(number, 200, resume=(0, 15))
         for number in (3, 4):
@@ -114,7 +114,7 @@ def test_two_replicas_that_would_both_leave_do_not_both_leave() -> None:
 
 def test_both_halves_of_a_partition_serve_and_the_surplus_is_undone_in_peace() -> None:
     for seed in range(5):
-        room = Room(spec(), seed=seed, settings=replace(Settings(), cool_down_s=20.0))
+        room = Room(spec(), seed=seed, settings=replace(ElectionSettings(), cool_down_s=20.0))
         for number in range(1, 9):
             room.join(number, 200)
         room.run(25.0)
@@ -131,7 +131,7 @@ def test_both_halves_of_a_partition_serve_and_the_surplus_is_undone_in_peace() -
 
 
 def test_two_that_came_one_after_the_other_end_up_balanced() -> None:
-    room = Room(hash_spec(30, 100), seed=8, settings=replace(Settings(), cool_down_s=10.0))
+    room = Room(hash_spec(30, 100), seed=8, settings=replace(ElectionSettings(), cool_down_s=10.0))
     room.join(1, 3000, layer_ms=1.0)
     room.run(15.0)
     assert room.ranges() == {1: "0..24"}
@@ -164,7 +164,7 @@ FOUND = (541, 885, 100590)
 )
 def test_churn_never_costs_a_last_replica_and_ends_covered_and_still(seed: int) -> None:
     rng = Random(seed)
-    room = Room(spec(), seed=seed, settings=replace(Settings(), cool_down_s=20.0))
+    room = Room(spec(), seed=seed, settings=replace(ElectionSettings(), cool_down_s=20.0))
     room.load_fails = lambda node_: rng.random() < 0.1  # noqa: ARG005 - anybody's load may fail
     numbers = range(1, rng.choice([5, 8, 14]) + 1)
     capacities = {number: rng.choice([150, 200, 200, 260, 600]) for number in numbers}
@@ -194,7 +194,7 @@ def test_churn_never_costs_a_last_replica_and_ends_covered_and_still(seed: int) 
 def test_an_engine_that_dies_while_another_comes_beside_it(seed: int) -> None:
     """During the load, while it asks who stays, after the drop: the node runs what it believes to hold, and nothing else."""
     rng = Random(seed)
-    room = Room(spec(), seed=seed, settings=replace(Settings(), lane_fraction=0.0, kv_reserve=0.7))
+    room = Room(spec(), seed=seed, settings=replace(ElectionSettings(), lane_fraction=0.0, kv_reserve=0.7))
     for number in (1, 2, 3):
         room.join(number, 700, resume=(0, 15))
     room.join(4, 700, resume=(15, 30))

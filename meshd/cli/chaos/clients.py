@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from meshd.cli.chaos.box import Struck
-from meshd.cli.chaos.verdict import Asked
+from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.client import Client, Piece, RequestFailed
 from meshd.errors import MeshdError
 from meshd.vocabulary import LayerRange
@@ -33,7 +33,7 @@ class Clients:
         seed: int,
         body: dict[str, Any],
         clock: Callable[[], float],
-        heard: Callable[[Asked], None],
+        heard: Callable[[ObservedRequest], None],
     ) -> None:
         self._struck, self._prompts, self._body = struck, prompts, body
         self._clock, self._heard = clock, heard
@@ -72,7 +72,7 @@ class Clients:
         except BaseException as error:  # noqa: BLE001  # raised again where the clients are stopped
             self._failed.append(error)
 
-    def ask(self, client: Client, prompt: int) -> Asked:
+    def ask(self, client: Client, prompt: int) -> ObservedRequest:
         """One request to its end."""
         began_s = self._clock()
         seen = _Seen(self._names)
@@ -88,7 +88,7 @@ class Clients:
                 code = str(error.error.get("code") or error.http_status)
                 waited_s = error.waited_s
                 missing = tuple(LayerRange(*gap) for gap in error.error.get("missing") or ())
-        return Asked(
+        return ObservedRequest(
             began_s,
             self._clock(),
             prompt,

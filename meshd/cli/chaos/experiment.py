@@ -19,8 +19,8 @@ from typing import Any, Final
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.box import Struck
 from meshd.cli.chaos.clients import Clients
-from meshd.cli.chaos.schedule import OUTAGE, Plan, Strike, strikes
-from meshd.cli.chaos.verdict import Asked, Outage, Stall, lost_layers
+from meshd.cli.chaos.schedule import OUTAGE, FaultPlan, Strike, strikes
+from meshd.cli.chaos.verdict import ObservedRequest, Outage, Stall, lost_layers
 from meshd.errors import LocalError, MeshdError
 from meshd.vocabulary import LayerRange
 
@@ -28,7 +28,7 @@ PROVEN_S: Final = 2.0  # after the first entry has proven a node that came back,
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class Workload:
     """What the clients ask. ``deadline_s``: nobody waits longer for a whole answer."""
 
     prompts: Sequence[str]
@@ -48,11 +48,11 @@ class Report:
     """All that was seen. Times are seconds since ``began`` (monotonic; ``unix`` is the same moment in the logs)."""
 
     places: Mapping[str, LayerRange | None]
-    load: Load
+    load: Workload
     began: float
     unix: float
     expected: list[tuple[int, ...]] = field(default_factory=list)
-    answers: list[Asked] = field(default_factory=list)
+    answers: list[ObservedRequest] = field(default_factory=list)
     done: list[Strike] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
     calm_from_s: float = 0.0
@@ -61,15 +61,15 @@ class Report:
     end_s: float = 0.0
     hanging: int = 0
 
-    def judge(self, asked: Asked) -> str:
+    def judge(self, asked: ObservedRequest) -> str:
         return verdict.judge(asked, self.expected[asked.prompt], self.outages, self.load.deadline_s)
 
-    def faults(self) -> list[tuple[str, Asked]]:
+    def faults(self) -> list[tuple[str, ObservedRequest]]:
         """Whatever must not be."""
         judged = [(self.judge(asked), asked) for asked in self.answers]
         return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.HONEST)]
 
-    def slow(self, over_s: float, outage_over_s: float) -> list[tuple[Stall, Asked]]:
+    def slow(self, over_s: float, outage_over_s: float) -> list[tuple[Stall, ObservedRequest]]:
         """Stalls of that length, the longest first; of those that an outage explains only the very long."""
         found = [(stall, one) for one in self.answers for stall in verdict.stalls(one, self.done, self.outages)]
         slow = [
@@ -107,8 +107,8 @@ class Experiment:
         self,
         struck: Struck,
         places: Mapping[str, LayerRange | None],
-        plan: Plan,
-        load: Load,
+        plan: FaultPlan,
+        load: Workload,
         *,
         seed: int,
         heard: Callable[[str, Any], None] = lambda _kind, _what: None,
@@ -171,12 +171,12 @@ class Experiment:
             heard=self._answered,
         )
 
-    def _answered(self, asked: Asked) -> None:
+    def _answered(self, asked: ObservedRequest) -> None:
         with self._lock:
             self.report.answers.append(asked)
         self._heard("answer", asked)
 
-    def _undisturbed(self, asked: Asked) -> tuple[int, ...]:
+    def _undisturbed(self, asked: ObservedRequest) -> tuple[int, ...]:
         if asked.code:
             raise LocalError(f"the room does not answer before anything is done to it: {asked.message}")
         return asked.tokens
@@ -262,7 +262,7 @@ class Experiment:
         time.sleep(max(0.0, at_s - self._now()))
 
 
-def trace(report: Report, asked: Asked, struck: Struck) -> str:
+def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
     """What the room wrote about a request, and who was struck meanwhile."""
     lines = [
         f"asked at {asked.began_s:.2f} s, ended {asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"

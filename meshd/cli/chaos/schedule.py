@@ -51,7 +51,7 @@ class Strike:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class FaultPlan:
     """What to draw from. ``outage_every_s`` None: a replica of each layer is always left. ``safe`` nodes are never struck."""
 
     seconds: float
@@ -62,7 +62,7 @@ class Plan:
     safe: frozenset[str] = frozenset()
 
 
-def strikes(places: Mapping[str, LayerRange | None], plan: Plan, seed: int) -> tuple[Strike, ...]:
+def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[Strike, ...]:
     """In order of time. ``places``: who holds what (None: an entry without layers); a moment at which nobody can be spared
     is left out."""
     rng = random.Random(seed)  # noqa: S311  # chaos needs no cryptography
@@ -77,7 +77,7 @@ def strikes(places: Mapping[str, LayerRange | None], plan: Plan, seed: int) -> t
     return tuple(sorted(found, key=lambda strike: strike.at_s))
 
 
-def _outages(places: Mapping[str, LayerRange | None], plan: Plan, rng: random.Random) -> list[Strike]:
+def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: random.Random) -> list[Strike]:
     if plan.outage_every_s is None:
         return []
     ranges = sorted({layers for layers in places.values() if layers is not None})
@@ -92,7 +92,7 @@ def _outages(places: Mapping[str, LayerRange | None], plan: Plan, rng: random.Ra
 
 
 def _one(
-    places: Mapping[str, LayerRange | None], plan: Plan, at_s: float, before: Sequence[Strike], rng: random.Random
+    places: Mapping[str, LayerRange | None], plan: FaultPlan, at_s: float, before: Sequence[Strike], rng: random.Random
 ) -> Strike | None:
     """A strike that the room can bear, if there is any."""
     kind = rng.choice(list(plan.kinds))

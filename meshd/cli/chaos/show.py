@@ -16,7 +16,7 @@ from rich.text import Text
 from meshd.cli.chaos import verdict
 from meshd.cli.chaos.experiment import Report
 from meshd.cli.chaos.schedule import Strike
-from meshd.cli.chaos.verdict import Asked
+from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.vocabulary import LayerRange
 
 _LINES = 8
@@ -52,7 +52,7 @@ class Show:
             match what:
                 case Strike():
                     self._strike(kind, what)
-                case Asked():
+                case ObservedRequest():
                     self._asked(what)
                 case _:
                     self._phase = str(what)
@@ -70,7 +70,7 @@ class Show:
             done = one.kind if kind == "strike" else f"back from {one.kind}"
             self._say(f"{', '.join(one.nodes)}: {done}")
 
-    def _asked(self, one: Asked) -> None:
+    def _asked(self, one: ObservedRequest) -> None:
         now = time.monotonic()
         self._tally["answers" if not one.code else one.code] += 1
         self._recent.append((now, len(one.tokens)))

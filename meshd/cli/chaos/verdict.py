@@ -31,7 +31,7 @@ LINGERS_S = 2.0  # a strike is still felt so long after its end: the struck node
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class ObservedRequest:
     """One request as its client saw it. ``times``: when pieces came and how many tokens they had; ``nodes``: whoever is known
     to have had part in it, its entries too; ``code`` is "" for an answer, else the error's."""
 
@@ -77,7 +77,7 @@ def lost_layers(one: Strike, places: Mapping[str, LayerRange | None]) -> LayerRa
     return LayerRange(min(r.start for r in held), max(r.end for r in held))
 
 
-def judge(asked: Asked, expected: Sequence[int], known: Sequence[Outage], deadline_s: float) -> str:
+def judge(asked: ObservedRequest, expected: Sequence[int], known: Sequence[Outage], deadline_s: float) -> str:
     """One of the names above."""
     if asked.code == "stage_unavailable":
         return HONEST if _outage(asked, known) else FALSE_503
@@ -90,13 +90,13 @@ def judge(asked: Asked, expected: Sequence[int], known: Sequence[Outage], deadli
     return RIGHT if asked.ended_s - asked.began_s <= deadline_s else LATE
 
 
-def noticed_s(asked: Asked, known: Sequence[Outage]) -> float:
+def noticed_s(asked: ObservedRequest, known: Sequence[Outage]) -> float:
     """How long an entry took for an honest 503, from the moment at which it could know."""
     outage = _outage(asked, known)
     return min(asked.waited_s, asked.ended_s - outage.from_s) if outage else asked.waited_s
 
 
-def _outage(asked: Asked, known: Sequence[Outage]) -> Outage | None:
+def _outage(asked: ObservedRequest, known: Sequence[Outage]) -> Outage | None:
     for one in known:
         named = any(gap.start < one.layers.end and one.layers.start < gap.end for gap in asked.missing)
         if named and one.from_s <= asked.ended_s <= one.until_s:
@@ -104,7 +104,7 @@ def _outage(asked: Asked, known: Sequence[Outage]) -> Outage | None:
     return None
 
 
-def stalls(asked: Asked, strikes: Sequence[Strike], known: Sequence[Outage] = ()) -> list[Stall]:
+def stalls(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage] = ()) -> list[Stall]:
     """The gaps of one answer."""
     times = [at_s for at_s, _ in asked.times]
     gaps = list(itertools.pairwise(times))
@@ -118,7 +118,7 @@ def stalls(asked: Asked, strikes: Sequence[Strike], known: Sequence[Outage] = ()
     ]
 
 
-def _cause(asked: Asked, strikes: Sequence[Strike], known: Sequence[Outage], a: float, b: float) -> str:
+def _cause(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage], a: float, b: float) -> str:
     if any(one.from_s <= b <= one.until_s for one in known):
         return OUTAGE
     felt = [one for one in strikes if asked.nodes & set(one.nodes) and one.at_s <= b and a <= one.end_s + LINGERS_S]
@@ -127,13 +127,13 @@ def _cause(asked: Asked, strikes: Sequence[Strike], known: Sequence[Outage], a: 
     return "silence" if any(one.silent for one in felt) else "reset"
 
 
-def tokens_per_s(answers: Iterable[Asked], from_s: float, until_s: float) -> float:
+def tokens_per_s(answers: Iterable[ObservedRequest], from_s: float, until_s: float) -> float:
     """Of all clients together."""
     seen = sum(n for one in answers for at_s, n in one.times if from_s <= at_s < until_s)
     return seen / (until_s - from_s)
 
 
-def each_second(answers: Iterable[Asked], until_s: float) -> list[int]:
+def each_second(answers: Iterable[ObservedRequest], until_s: float) -> list[int]:
     """Tokens in each second."""
     found = [0] * (int(until_s) + 1)
     for one in answers:
@@ -144,7 +144,7 @@ def each_second(answers: Iterable[Asked], until_s: float) -> list[int]:
 
 
 def by_kind(
-    answers: Iterable[Asked], strikes: Sequence[Strike], known: Sequence[Outage] = ()
+    answers: Iterable[ObservedRequest], strikes: Sequence[Strike], known: Sequence[Outage] = ()
 ) -> dict[str, list[float]]:
     """Lengths of stalls in seconds."""
     found: dict[str, list[float]] = defaultdict(list)

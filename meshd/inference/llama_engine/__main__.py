@@ -11,14 +11,14 @@ from meshd.inference.worker import messages
 from meshd.inference.worker.process import serve
 
 if TYPE_CHECKING:
-    from meshd.inference.llama_engine.stage import Stage
+    from meshd.inference.llama_engine.stage import LlamaStage
 
 
-def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[Stage, messages.Loaded]:
+def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     """A stage of llama.cpp."""
-    from meshd.inference.llama_engine.stage import Stage  # noqa: PLC0415  # brings numpy: PINGs are answered meanwhile
+    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # brings numpy: PINGs are answered meanwhile
 
-    stage = Stage(
+    stage = LlamaStage(
         Path(config.folder),
         config.layers,
         threads=config.threads,

@@ -30,7 +30,7 @@ PASS_ROWS: Final = 64  # the most that one pass computes, and gives logits for: 
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, from widened weights, as a qspec needs it.
     ``temporary``: their files are not kept."""
 
@@ -52,7 +52,7 @@ class Segment:
         self,
         folder: Path,
         layers: LayerRange,
-        settings: Settings,
+        settings: SegmentSettings,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         self.layers = layers
@@ -174,7 +174,7 @@ class Segments:
     range since, it is cut in two."""
 
     def __init__(
-        self, folder: Path, edges: Sequence[int], settings: Settings, progress: Callable[[float], None]
+        self, folder: Path, edges: Sequence[int], settings: SegmentSettings, progress: Callable[[float], None]
     ) -> None:
         self._folder, self._settings = folder, settings
         if not settings.temporary:

@@ -30,8 +30,8 @@ from meshd.errors import ModelRefused, StoreFull
 from meshd.models.checkpoint import TensorInfo
 from meshd.models.files import disk_errors, flush
 from meshd.models.gguf.architectures import (
+    BlockLayout,
     GgufFacts,
-    Layout,
     facts_of,
     layer_count,
     layout_of,
@@ -186,7 +186,7 @@ def write_slice(
     )
 
 
-def _metadata(facts: GgufFacts, layout: Layout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
+def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
     """``key -> (type, value)``; of an array the type of its elements."""
     changed = part_metadata(facts.values, layout)
     found = dict(facts.metadata)
@@ -223,7 +223,7 @@ def _stand_in_head(facts: GgufFacts) -> Iterator[Part]:
             yield Part(name, gguf.GGMLQuantizationType.F16, (STAND_IN_TOKENS, width), None)
 
 
-def _blocks(facts: GgufFacts, folder: Path, held: Mapping[str, Part], layout: Layout) -> Iterator[Part]:
+def _blocks(facts: GgufFacts, folder: Path, held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
     """Stand-ins have their shapes from the manifest: their models' tensors may be on other devices."""
     records = read_manifest(folder).tensors
     for index, layer in enumerate(layout.blocks):
@@ -233,7 +233,7 @@ def _blocks(facts: GgufFacts, folder: Path, held: Mapping[str, Part], layout: La
                 yield replace(part, name=f"blk.{index}.{name.removeprefix(prefix)}")
 
 
-def _shared(facts: GgufFacts, layout: Layout) -> Iterator[Part]:
+def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
     for name, (kind, data) in part_shared(facts, layout).items():
         yield replace(_hole(name, kind, (len(data),)), pieces=partial(iter, (data,)))
 

@@ -30,7 +30,7 @@ from meshd import device
 from meshd.errors import Busy, ModelRefused, NeedRows, RangeNotHeld
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.library import F16, F32, Array, describe, widen
-from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segments, Settings
+from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segments, SegmentSettings
 from meshd.inference.worker.stage import Item
 from meshd.models.gguf.architectures import (
     Architecture,
@@ -58,10 +58,10 @@ _REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")
 _RECORDING_BYTES: Final = 64 * MB
 
 
-class SessionState:
+class LlamaState:
     """One session on some of the held layers: its sequence in the library, and the rows that it sent downstream."""
 
-    def __init__(self, stage: Stage, layers: LayerRange) -> None:
+    def __init__(self, stage: LlamaStage, layers: LayerRange) -> None:
         self.layers = layers
         self.have = 0
         self.sequence: int | None = None
@@ -92,7 +92,7 @@ class SessionState:
     def nbytes(self) -> int:
         return 0 if self.sequence is None else max(self.have * self._stage.token_bytes, self._stage.share_bytes)
 
-    def copy_from(self, source: SessionState, tokens: int) -> None:
+    def copy_from(self, source: LlamaState, tokens: int) -> None:
         self._stage.begin_with(self, source, tokens)
         if source._log is not None:
             self._log = source._log[:tokens].copy()
@@ -115,7 +115,7 @@ class SessionState:
         self._log[start:end] = rows
 
 
-class Stage:
+class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
     ``precise`` computes in float32 from widened weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
     A ``temporary`` stage leaves no file behind. Raises ModelRefused, StoreFull."""
@@ -145,7 +145,7 @@ class Stage:
         self.packs = self.runs_ahead = not rules.recurrent
         self.layers, self.num_layers, self.dtype = layers, layer_count(metadata), facts.dtype
         self.hidden_size, self.vocab_size = int(stored.config["hidden_size"]), int(stored.config["vocab_size"])
-        self._embedding = Embedding(stored, facts, rules) if layers.start == 0 else None
+        self._embedding = TokenTable(stored, facts, rules) if layers.start == 0 else None
         blocks, kv_type = layout_of(metadata, layers).blocks, F32 if precise else F16
         sessions = _SESSIONS
         if state := state_bytes(metadata, blocks):
@@ -157,7 +157,7 @@ class Stage:
         self.share_bytes = kv_bytes // sessions
         most_cells = max(FIRST_CELLS, int(spare * kv_bytes / self.token_bytes))
         repacked = not exact or facts.dtype in _REPACKED or platform.machine() in ("aarch64", "arm64")
-        settings = Settings(
+        settings = SegmentSettings(
             metadata,
             gpu,
             sessions + _SPARE_SEQUENCES,
@@ -188,10 +188,10 @@ class Stage:
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
-    def state(self, layers: LayerRange) -> SessionState:
+    def state(self, layers: LayerRange) -> LlamaState:
         if not self.layers.covers(layers):
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
-        return SessionState(self, layers)
+        return LlamaState(self, layers)
 
     def rest(self) -> bool:
         self._segments.prepare_cut(self.entered)
@@ -311,14 +311,14 @@ class Stage:
         for segment in self._segments:
             segment.forget(sequence, start)
 
-    def begin_with(self, state: SessionState, source: SessionState, tokens: int) -> None:
+    def begin_with(self, state: LlamaState, source: LlamaState, tokens: int) -> None:
         """Give an empty session the first ``tokens`` of another."""
         if source.sequence is not None:
             sequence = self._sequence(state)
             for segment in self._segments:
                 segment.share(source.sequence, sequence, tokens)
 
-    def _sequence(self, state: SessionState) -> int:
+    def _sequence(self, state: LlamaState) -> int:
         """The session's number in the library, given with its first rows."""
         if state.sequence is None:
             self._tidy()
@@ -369,7 +369,7 @@ class Stage:
     def _limit_company(self, rows: Array, *, logits: bool) -> None:
         """Take fewer rows at once until they equal those computed alone. In all layers, because their types differ."""
 
-        def answer(state: SessionState, n: int) -> Array:
+        def answer(state: LlamaState, n: int) -> Array:
             return self.step(self.layers, [Item(state, state.have, n, n, 0, rows[state.have :][:n])], logits=logits)[0]
 
         lone = self.state(self.layers)
@@ -380,26 +380,28 @@ class Stage:
             self._answer_rows = next(fewer for fewer in _ANSWER_ROWS if fewer < self._answer_rows)
 
 
-def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[Stage]:
+def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
     """The model from layer ``start`` on in float32, layer by layer: a stage begins quickly, and one file of widened weights
     is on the disk."""
     return _single_layers(folder, range(start, spec.num_layers), precise=True)
 
 
-def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[Stage]:
+def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
     """The model layer by layer, as a processor serves it."""
     return _single_layers(folder, range(spec.num_layers), precise=False)
 
 
-def _single_layers(folder: Path, layers: range, *, precise: bool) -> Iterator[Stage]:
+def _single_layers(folder: Path, layers: range, *, precise: bool) -> Iterator[LlamaStage]:
     for layer in layers:
         here = LayerRange(layer, layer + 1)
-        stage = Stage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise, temporary=True)
+        stage = LlamaStage(
+            folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise, temporary=True
+        )
         yield stage
         stage.close()
 
 
-class Embedding:
+class TokenTable:
     """Rows of the model's token table, as they enter layer 0."""
 
     def __init__(self, stored: ModelFolder, facts: GgufFacts, rules: Architecture) -> None:

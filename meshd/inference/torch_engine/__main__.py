@@ -24,9 +24,9 @@ _KEPT_PRODUCTS = 48  # of oneDNN's, 0.6 MB each: it would keep 1024
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
     """A stage of torch."""
     from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # seconds of import: PINGs are answered meanwhile
-    from meshd.inference.torch_engine.stage import Stage  # noqa: PLC0415  # the same
+    from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
 
-    stage = Stage(
+    stage = TorchStage(
         Path(config.folder),
         config.layers,
         dtype=config.dtype,

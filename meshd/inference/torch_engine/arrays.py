@@ -17,7 +17,7 @@ from meshd import device
 from meshd.dtypes import WIRE_BYTES
 from meshd.inference.scheduler import BLOCK_ROWS
 from meshd.inference.torch_engine.kv import SessionState
-from meshd.inference.torch_engine.stage import Stage
+from meshd.inference.torch_engine.stage import TorchStage
 from meshd.inference.worker.stage import Array, Item
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
@@ -31,7 +31,7 @@ class ArrayStage:
     splits_blocks = True
     runs_ahead = False
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: TorchStage) -> None:
         self._stage = stage
         self.layers, self.num_layers = stage.layers, stage.num_layers
         self.hidden_size, self.vocab_size = stage.hidden_size, stage.vocab_size
@@ -69,7 +69,7 @@ def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[ArrayS
         if whole or widened * sum(spec.layer_bytes[start : end + 1]) > _AT_ONCE_BYTES:
             held = LayerRange(start, end)
             yield ArrayStage(
-                Stage(folder, held, dtype="fp32", threads=device.cores(), deterministic=False, prepack="off")
+                TorchStage(folder, held, dtype="fp32", threads=device.cores(), deterministic=False, prepack="off")
             )
             start = end
 

@@ -1,7 +1,7 @@
 """Attention over packed steps: the rows of many sessions in one ``[1, sum T]`` batch, each against its own KV.
 
-A step is laid out once (`Layout`) and used by all layers. Two arithmetics, chosen by position alone, so that neither chunk size
-nor company changes a bit of a result:
+A step is laid out once (`StepLayout`) and used by all layers. Two arithmetics, chosen by position alone, so that neither chunk
+size nor company changes a bit of a result:
 
 * positions below ``prompt_len``: blocks of 32 on the absolute grid (missing rows are zero), one masked call per block;
 * positions from ``prompt_len`` on: one batch item per row, masked.
@@ -37,7 +37,7 @@ _MOST_QUERIES: Final = 191
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
+class SessionRows:
     """One session's rows of a packed step: positions ``[start, start + n)`` at ``[offset, offset + n)`` of the batch."""
 
     state: PackedState
@@ -85,13 +85,13 @@ class GroupCall:
 Call = BlockCall | RowCall | GroupCall
 
 
-class Layout:
+class StepLayout:
     """Where every row of one step goes. Masks are made once per window size and shared by the layers.
 
     ``idle`` rows at the end belong to nobody: they keep a lone row company and attend to nothing.
     """
 
-    def __init__(self, segments: Sequence[Segment], idle: int = 0) -> None:
+    def __init__(self, segments: Sequence[SessionRows], idle: int = 0) -> None:
         self.segments = segments
         self.idle = idle
         self._calls: dict[tuple[int | None, torch.dtype, int], list[Call]] = {}
@@ -135,7 +135,9 @@ def _grouped(calls: Iterable[BlockCall | RowCall]) -> Iterator[Call]:
             yield GroupCall(tuple(call.state for call in group), where, group[0].keys, mask)
 
 
-def _calls(segment: Segment, window: int | None, dtype: torch.dtype, together: int) -> Iterator[BlockCall | RowCall]:
+def _calls(
+    segment: SessionRows, window: int | None, dtype: torch.dtype, together: int
+) -> Iterator[BlockCall | RowCall]:
     cut = min(max(segment.prompt_len, segment.start), segment.end)
     shift = segment.offset - segment.start
     for block in range(segment.start // BLOCK, -(-cut // BLOCK)):
@@ -180,7 +182,7 @@ class PackedCache(Cache):
 
     is_compileable = False
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: StepLayout) -> None:
         self.layout = layout
         self.layers: list[Any] = []
 
@@ -217,11 +219,11 @@ class Recipe:
         return self.softcap is not None or self.sinks is not None
 
 
-_current: list[Layout] = []  # the modules pass no layout through; a worker computes one step at a time
+_current: list[StepLayout] = []  # the modules pass no layout through; a worker computes one step at a time
 
 
 @contextmanager
-def laid_out(layout: Layout) -> Iterator[PackedCache]:
+def laid_out(layout: StepLayout) -> Iterator[PackedCache]:
     """Within this context the attention function serves ``layout``."""
     _current.append(layout)
     try:
@@ -250,7 +252,7 @@ def packed_attention(  # noqa: PLR0917 - the signature of transformers' interfac
     return out[None], None
 
 
-def serve(layout: Layout, layer: int, rows: torch.Tensor, out: torch.Tensor, recipe: Recipe) -> None:
+def serve(layout: StepLayout, layer: int, rows: torch.Tensor, out: torch.Tensor, recipe: Recipe) -> None:
     """Fill ``out`` ``[T, heads, value_dim]`` for the queries ``rows`` ``[T, heads, head_dim]`` of the layout's ``layer``."""
     if layout.idle:
         out[-layout.idle :] = 0
@@ -291,12 +293,12 @@ def attend(
     ``beside`` is another session that asks the same in the same step.
     """
     n = len(query)
-    segments = [Segment(state, start, n, prompt_len, 0)]
+    segments = [SessionRows(state, start, n, prompt_len, 0)]
     if beside is not None:
-        segments.append(Segment(beside, start, n, prompt_len, n))
+        segments.append(SessionRows(beside, start, n, prompt_len, n))
         query = torch.cat([query, query])
     out = torch.empty_like(query)
-    serve(Layout(segments), 0, query, out, Recipe(scale))
+    serve(StepLayout(segments), 0, query, out, Recipe(scale))
     return out[:n]
 
 

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from meshd.inference.torch_engine.attention import BlockCall, Call, GroupCall, Layout, Recipe, RowCall, answer_block
+from meshd.inference.torch_engine.attention import BlockCall, Call, GroupCall, Recipe, RowCall, StepLayout, answer_block
 from meshd.inference.torch_engine.linears import Swap, linears
 from meshd.inference.torch_engine.model import Skeleton
 from meshd.vocabulary import LayerRange
@@ -53,7 +53,7 @@ class UniformStep:
     hundreds of megabytes in a crowd (measured).
     """
 
-    def __init__(self, layout: Layout, shape: Shape, dtype: torch.dtype) -> None:
+    def __init__(self, layout: StepLayout, shape: Shape, dtype: torch.dtype) -> None:
         self._layout = layout
         self._shape = shape
         segments = layout.segments
@@ -220,7 +220,7 @@ class FusedLayers(nn.Module):
             for _, _, child in linears(layer):
                 child.weight = nn.Parameter(child.weight.detach().to("meta"), requires_grad=False)
 
-    def residual(self, layers: LayerRange, rows: torch.Tensor, layout: Layout) -> torch.Tensor:
+    def residual(self, layers: LayerRange, rows: torch.Tensor, layout: StepLayout) -> torch.Tensor:
         """``rows`` (ids or residuals) through ``layers``: the residual after them."""
         x = rows if rows.is_floating_point() or self._embedding is None else self._embedding(rows)
         cos, sin = self._angles.at(layout.positions()[0])

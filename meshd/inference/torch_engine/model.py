@@ -30,9 +30,9 @@ from meshd.inference.torch_engine import lean
 from meshd.inference.torch_engine.weights import (
     AFTER_LAYERS,
     BEFORE_LAYERS,
-    Anatomy,
-    Checkpoint,
+    ModelParts,
     Placed,
+    TensorIndex,
     anatomy,
     named,
     place,
@@ -90,7 +90,7 @@ class Skeleton:
     torch_dtype: torch.dtype
     per_layer: dict[str, list[Any]]  # the range's share of PER_LAYER_SETTINGS
     where: dict[str, str]  # parameter name -> what people call it
-    checkpoint: Checkpoint
+    checkpoint: TensorIndex
 
     @property
     def hidden_size(self) -> int:
@@ -114,7 +114,7 @@ def build(folder: Path, held: LayerRange, dtype: str) -> Skeleton:
     """The modules of ``held`` with their weights; ``dtype`` "auto" is the checkpoint's."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
-    checkpoint = Checkpoint(folder)
+    checkpoint = TensorIndex(folder)
     config = read_config(folder)
     dtype = checkpoint_dtype(config) if dtype == "auto" else dtype
     if dtype not in DTYPES:
@@ -174,7 +174,7 @@ def _blank(config: Any, dtype: torch.dtype) -> Any:
     return model
 
 
-def _prune(model: Any, parts: Anatomy, checkpoint: Checkpoint, held: LayerRange, dtype: str) -> Skeleton:
+def _prune(model: Any, parts: ModelParts, checkpoint: TensorIndex, held: LayerRange, dtype: str) -> Skeleton:
     decoder, config = parts.decoder, model.config.get_text_config()
     first, last = held.start == 0, held.end == parts.num_layers
     kept = list(getattr(decoder, parts.layers_name))[held.start : held.end]
@@ -216,7 +216,7 @@ def numbered(layer: nn.Module) -> list[tuple[nn.Module, str]]:
     ]
 
 
-def _replace_ends(model: Any, parts: Anatomy, *, first: bool, last: bool) -> None:
+def _replace_ends(model: Any, parts: ModelParts, *, first: bool, last: bool) -> None:
     """Put stand-ins where embedding, norm, head and other senses would be but are not this stage's."""
     decoder, embedding = parts.decoder, model.get_input_embeddings()
     for name, module in list(decoder.named_children()):
@@ -244,7 +244,7 @@ def cut_config(skeleton: Skeleton, local: LayerRange) -> None:
         config.num_hidden_layers = len(local)
 
 
-def _load(skeleton: Skeleton, parts: Anatomy, checkpoint: Checkpoint, placed: list[Placed]) -> None:
+def _load(skeleton: Skeleton, parts: ModelParts, checkpoint: TensorIndex, placed: list[Placed]) -> None:
     model = skeleton.model
     ties = parts.tied and skeleton.last
     tensors = {item.target: checkpoint.view(item.source) for item in placed}
@@ -268,7 +268,7 @@ def _load(skeleton: Skeleton, parts: Anatomy, checkpoint: Checkpoint, placed: li
     skeleton.where = {name: _original_name(skeleton, parts, name) for name, _ in model.named_parameters()}
 
 
-def _original_name(skeleton: Skeleton, parts: Anatomy, name: str) -> str:
+def _original_name(skeleton: Skeleton, parts: ModelParts, name: str) -> str:
     """The tensor's name and layer as the whole model counts them."""
     if not name.startswith(parts.layers_path):
         return name

@@ -19,7 +19,7 @@ import torch
 
 from meshd.errors import ModelRefused, NeedRows, RangeNotHeld
 from meshd.inference.torch_engine import determinism, fused, linears
-from meshd.inference.torch_engine.attention import Layout, Segment, laid_out
+from meshd.inference.torch_engine.attention import SessionRows, StepLayout, laid_out
 from meshd.inference.torch_engine.kv import GRAIN_TOKENS, PackedState, SessionState, SingleState, StageCache
 from meshd.inference.torch_engine.linears import use_experts
 from meshd.inference.torch_engine.model import Passes, build
@@ -27,12 +27,12 @@ from meshd.inference.torch_engine.weights import touch
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 
-__all__ = ["Item", "SessionState", "Stage"]
+__all__ = ["Item", "SessionState", "TorchStage"]
 
 _MEASURED_ROWS: Final = 64
 
 
-class Stage:
+class TorchStage:
     """Layers ``layers`` of the model in ``folder``.
 
     ``dtype``: auto, bf16, fp16, fp32 or int8. ``prepack``: auto (if the copy fits ``budget_bytes`` of private weights), on, off.
@@ -138,7 +138,7 @@ class Stage:
             return self._passes.head(rows, keep, None)[:n].float()
         last = LayerRange(self.num_layers - 1, self.num_layers)
         scratch = PackedState(last, logs=False)
-        with laid_out(Layout([Segment(scratch, 0, len(rows), len(rows), 0)])) as cache:
+        with laid_out(StepLayout([SessionRows(scratch, 0, len(rows), len(rows), 0)])) as cache:
             return self._passes.head(rows, keep, cache)[:n].float()
 
     def measure(self) -> tuple[float, float]:
@@ -183,19 +183,19 @@ class Stage:
 
     # --- packed -------------------------------------------------------------------------------------------------------
 
-    def _lay_out(self, items: Sequence[Item]) -> tuple[Layout, torch.Tensor]:
+    def _lay_out(self, items: Sequence[Item]) -> tuple[StepLayout, torch.Tensor]:
         """The step's segments and its rows, with idle rows added where their number asks for it (see `determinism`)."""
-        segments: list[Segment] = []
+        segments: list[SessionRows] = []
         offset = 0
         for item in items:
             if not isinstance(item.state, PackedState):
                 raise TypeError("the state is not one of this stage")
-            segments.append(Segment(item.state, item.start, item.n, item.prompt_len, offset))
+            segments.append(SessionRows(item.state, item.start, item.n, item.prompt_len, offset))
             offset += item.n
         rows = items[0].rows if len(items) == 1 else torch.cat([item.rows for item in items])
         if idle := self._computed_rows(offset) - offset:
             rows = torch.cat([rows, rows.new_zeros(idle, *rows.shape[1:])])
-        return Layout(segments, idle), rows
+        return StepLayout(segments, idle), rows
 
     def _packed_residual(self, layers: LayerRange, items: Sequence[Item]) -> torch.Tensor:
         layout, rows = self._lay_out(items)

@@ -94,7 +94,7 @@ class TensorFile:
         return self._map
 
 
-class Checkpoint:
+class TensorIndex:
     """A model folder's tensors by name. ``files`` maps each tensor to the name of its file."""
 
     def __init__(self, folder: Path) -> None:
@@ -219,7 +219,7 @@ AFTER_LAYERS: Final = frozenset({
 
 
 @dataclass(frozen=True, slots=True)
-class Anatomy:
+class ModelParts:
     """The parts of a causal language model that a cut needs to know, found in an instance of it."""
 
     decoder: Any  # the module whose ``layers_name`` child holds the layers
@@ -232,7 +232,7 @@ class Anatomy:
     tied: bool
 
 
-def anatomy(model: Any) -> Anatomy:
+def anatomy(model: Any) -> ModelParts:
     """Find decoder, layers, embedding and head. Raises ModelRefused if the model is not built that way."""
     config = model.config.get_text_config()
     decoder = model.get_decoder() if hasattr(model, "get_decoder") else None
@@ -244,7 +244,7 @@ def anatomy(model: Any) -> Anatomy:
     for owner, (name, child) in ((module, item) for module in decoder.modules() for item in module.named_children()):
         if isinstance(child, nn.ModuleList) and len(child) == num_layers:
             head = model.get_output_embeddings()
-            return Anatomy(
+            return ModelParts(
                 decoder=owner,
                 layers_name=name,
                 layers_path=names[child] + ".",
@@ -268,7 +268,7 @@ class Named:
     as_stored: bool
 
 
-def named(model: Any, checkpoint: Checkpoint) -> list[Named]:
+def named(model: Any, checkpoint: TensorIndex) -> list[Named]:
     """Every tensor of the checkpoint by its name in ``model``, which is still whole."""
     mapping = get_model_conversion_mapping(model)
     renamings = [entry for entry in mapping if isinstance(entry, WeightRenaming)]
@@ -281,7 +281,7 @@ def named(model: Any, checkpoint: Checkpoint) -> list[Named]:
     return found
 
 
-def with_stored_head(parts: Anatomy, tensors: Iterable[Named]) -> Anatomy:
+def with_stored_head(parts: ModelParts, tensors: Iterable[Named]) -> ModelParts:
     """``parts`` with a head that is not tied where the checkpoint has one: configs have been wrong about that."""
     stored = any(tensor.target == f"{parts.head_path}weight" for tensor in tensors)
     return replace(parts, tied=parts.tied and not stored)
@@ -297,7 +297,7 @@ class Placed:
 
 
 def place(
-    model: Any, parts: Anatomy, checkpoint: Checkpoint, tensors: Iterable[Named], layers: LayerRange
+    model: Any, parts: ModelParts, checkpoint: TensorIndex, tensors: Iterable[Named], layers: LayerRange
 ) -> list[Placed]:
     """Those of ``tensors`` that ``layers`` needs, with layer numbers counted from ``layers.start``. ``model`` is still whole."""
     shapes: dict[str, torch.Tensor] = model.state_dict()
@@ -323,7 +323,7 @@ def place(
 class _Placer:
     """Says where a tensor belongs: the answer names it for people, None means that this range does not need it."""
 
-    def __init__(self, model: Any, parts: Anatomy, layers: LayerRange) -> None:
+    def __init__(self, model: Any, parts: ModelParts, layers: LayerRange) -> None:
         self._kind = type(model).__name__
         self._parts = parts
         self._layers = layers

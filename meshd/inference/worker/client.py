@@ -27,10 +27,9 @@ from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
 from meshd.links.fields import amount_untrusted, integer_untrusted
+from meshd.links.interface import Message, Stream
+from meshd.links.link import LinkTiming, PeerLink, PeerStream
 from meshd.links.multiplex import Multiplexer
-from meshd.links.peer_link import LinkTiming, PeerLink
-from meshd.links.peer_stream import PeerStream
-from meshd.links.wire import Message, Stream
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, SessionId
 
 _STALLED_S: Final = 300.0  # loading makes progress or has failed: one tensor never takes that long to page in

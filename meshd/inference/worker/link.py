@@ -21,14 +21,14 @@ from typing import Any
 
 from meshd.errors import BadFrame
 from meshd.inference.scheduler import Rate
-from meshd.links.multiplex import Arrived, Cancelled, Event, Failed, Multiplexer, Opened, Pinged
-from meshd.links.wire import Message
+from meshd.links.interface import Message
+from meshd.links.multiplex import Arrived, Cancelled, Event, Multiplexer, Pinged, StreamFailed, StreamOpened
 
 _RECEIVE_BYTES = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class WorkerCall:
     """A request; answer it on ``stream``. ``arrived`` is monotonic seconds."""
 
     stream: int
@@ -57,7 +57,7 @@ class WorkerLink:
         self._state = state
         self._on_end = on_end
         self._mux = Multiplexer(dialler=False)
-        self._queue: deque[Call | Withdrawn] = deque()
+        self._queue: deque[WorkerCall | Withdrawn] = deque()
         self._closed = False
         self._rest = b""  # taken from the multiplexer, not yet written
         self._writing = False  # the writer thread is in the socket
@@ -75,7 +75,7 @@ class WorkerLink:
         """How many messages `take` has not seen yet."""
         return len(self._queue)
 
-    def take(self, timeout_s: float) -> list[Call | Withdrawn]:
+    def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """What arrived, waiting up to ``timeout_s`` for the first. Raises EOFError once the daemon is gone."""
         with self._arrived:
             if not self._queue and not self._closed and timeout_s > 0:
@@ -130,10 +130,10 @@ class WorkerLink:
         match event:
             case Pinged(nonce):
                 self._mux.pong(nonce, self._state())
-            case Opened(stream, inbound) | Arrived(stream, inbound):
+            case StreamOpened(stream, inbound) | Arrived(stream, inbound):
                 self._mux.consumed(stream, inbound)
-                self._queue.append(Call(stream, inbound.message, time.monotonic()))
-            case Cancelled(stream) | Failed(stream):
+                self._queue.append(WorkerCall(stream, inbound.message, time.monotonic()))
+            case Cancelled(stream) | StreamFailed(stream):
                 self._queue.append(Withdrawn(stream))
             case _:
                 pass

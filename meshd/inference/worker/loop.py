@@ -36,14 +36,14 @@ from meshd.errors import (
 )
 from meshd.inference.engine import Choice, Ran, Run, most_rows
 from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
-from meshd.inference.scheduler import BLOCK_ROWS, Batcher, Gathering, Limits, Slice, chunk_rows
+from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import messages, pages
-from meshd.inference.worker.link import Call, Vitals, Withdrawn
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
 from meshd.inference.worker.stage import Array, Item, Stage, ids_untrusted, residual_untrusted, row_bytes
 from meshd.links.fields import integer_untrusted, layers_untrusted
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
@@ -57,7 +57,7 @@ class Answers(Protocol):
 
     @property
     def waiting(self) -> int: ...
-    def take(self, timeout_s: float) -> Sequence[Call | Withdrawn]: ...
+    def take(self, timeout_s: float) -> Sequence[WorkerCall | Withdrawn]: ...
     def reply(self, stream: int, message: Message | None = None) -> None: ...
     def fail(self, stream: int, error: Exception) -> None: ...
 
@@ -109,19 +109,19 @@ class Loop:
         self._ends = stage.num_layers
         self._dtype = DTYPES[stage.dtype].wire
         self._batcher: Batcher[int] = Batcher(
-            Limits(
+            BatchLimits(
                 max_batch=config.max_batch,
                 prefill_rows=config.prefill_rows,
                 block_rows=stage.block_rows,
                 max_queue=config.max_queue,
             )
         )
-        self._gathering = Gathering()
+        self._gathering = BatchWindow()
         self._most_bytes = 0  # of sessions, since memory was last given back
         self._runs: dict[int, _Running] = {}
         self._drawn: _Running | None = None  # the last run of this turn that was answered with one token
         self._ahead: _Ahead | None = None
-        self._stateless: deque[Call] = deque()
+        self._stateless: deque[WorkerCall] = deque()
         self._facts = (config.digest, stage.arith)
         # A state that is not plain keys and values cannot be copied up to a position.
         prefixes: PrefixCache[Prompt[State]] = PrefixCache(
@@ -206,7 +206,7 @@ class Loop:
 
     # --- what arrives -------------------------------------------------------------------------------------------------
 
-    def _accept(self, call: Call) -> None:
+    def _accept(self, call: WorkerCall) -> None:
         try:
             match call.message.kind:
                 case messages.RUN:
@@ -226,7 +226,7 @@ class Loop:
         except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
             self._fail(call.stream, error)
 
-    def _accept_run(self, call: Call) -> None:
+    def _accept_run(self, call: WorkerCall) -> None:
         run = messages.run_untrusted(call.message)
         self._check_held(run.layers)
         if self._context and run.start + run.n > self._context:
@@ -263,7 +263,7 @@ class Loop:
         if not held.covers(layers):
             raise RangeNotHeld(f"layers {layers} are not loaded, {held} are", held=held)
 
-    def _open(self, call: Call) -> None:
+    def _open(self, call: WorkerCall) -> None:
         opening = messages.opening_untrusted(call.message)
         self._check_held(opening.layers)
         facts = (*self._facts, str(opening.layers), opening.tenant)
@@ -280,7 +280,7 @@ class Loop:
         )
         self._answers.reply(call.stream, Message(messages.OPEN, {"have": have}))
 
-    def _drop(self, call: Call) -> None:
+    def _drop(self, call: WorkerCall) -> None:
         session = messages.session_untrusted(call.message.head)
         for stream in self._batcher.of_session(session):
             self._fail(stream, NeedRows(0))
@@ -288,7 +288,7 @@ class Loop:
         self._sessions.drop(session)
         self._answers.reply(call.stream)
 
-    def _boundary(self, call: Call) -> None:
+    def _boundary(self, call: WorkerCall) -> None:
         head = call.message.head
         layers = layers_untrusted(head)
         start = integer_untrusted(head, "start", 0, 1 << 31)
@@ -453,7 +453,7 @@ class Loop:
         self._drawn = running if running.run.n == len(running.choices) == 1 else None
         self._answers.reply(stream, messages.ran_message(ran))
 
-    def _compute_stateless(self, call: Call) -> None:
+    def _compute_stateless(self, call: WorkerCall) -> None:
         try:
             compute = {messages.EMBED: self._embed, messages.FORWARD: self._forward, messages.LM_HEAD: self._lm_head}
             rows = compute[call.message.kind](call.message)

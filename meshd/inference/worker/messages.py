@@ -19,7 +19,7 @@ from typing import Any, Final
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, EngineHealth, Opening, Ran, Run, Sampling
 from meshd.links.fields import amount_untrusted, integer_untrusted, layers_untrusted
-from meshd.links.wire import Message
+from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
 LOAD: Final = "load"

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
-from meshd.inference.worker.link import Call, Vitals, WorkerLink
-from meshd.links.wire import Message
+from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
+from meshd.links.interface import Message
 
 if TYPE_CHECKING:
     from meshd.inference.worker.loop import Loop
@@ -74,10 +74,10 @@ def _step_back() -> None:
                 os.setpriority(os.PRIO_PROCESS, thread, nice)
 
 
-def _first_call(link: WorkerLink) -> Call:
+def _first_call(link: WorkerLink) -> WorkerCall:
     while True:
         for arrival in link.take(60.0):
-            if isinstance(arrival, Call):
+            if isinstance(arrival, WorkerCall):
                 return arrival
 
 

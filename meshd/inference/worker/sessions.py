@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import Chain, PrefixCache
+from meshd.inference.prefix_cache import PrefixCache, PrefixKeys
 from meshd.vocabulary import LayerRange, SessionId
 
 GROW_TOKENS: Final = 256
@@ -86,7 +86,7 @@ class Prompt(Generic[StateT]):
 
 
 @dataclass(slots=True)
-class Session(Generic[StateT]):
+class WorkerSession(Generic[StateT]):
     """One session's state over ``layers``; ``tokens`` is what is granted."""
 
     layers: LayerRange
@@ -112,22 +112,24 @@ class Sessions(Generic[StateT]):
         prefixes: PrefixCache[Prompt[StateT]] | None = None,
     ) -> None:
         self.prefixes: PrefixCache[Prompt[StateT]] = PrefixCache(0, 0.0) if prefixes is None else prefixes
-        self._prompts: OrderedDict[SessionId, Chain] = OrderedDict()
+        self._prompts: OrderedDict[SessionId, PrefixKeys] = OrderedDict()
         self.budget_bytes = budget_bytes
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
-        self._table: OrderedDict[SessionId, Session[StateT]] = OrderedDict()  # used longest ago first
+        self._table: OrderedDict[SessionId, WorkerSession[StateT]] = OrderedDict()  # used longest ago first
 
     def __len__(self) -> int:
         return len(self._table)
 
-    def get(self, session: SessionId, layers: LayerRange) -> Session[StateT] | None:
+    def get(self, session: SessionId, layers: LayerRange) -> WorkerSession[StateT] | None:
         """The session's state over exactly these layers, if it is here."""
         found = self._table.get(session)
         return found if found is not None and found.layers == layers else None
 
-    def begin(self, session: SessionId, layers: LayerRange, chain: Chain, *, most: int, tokens: int, now: float) -> int:
+    def begin(
+        self, session: SessionId, layers: LayerRange, chain: PrefixKeys, *, most: int, tokens: int, now: float
+    ) -> int:
         """A session with the prompt ``chain``, of which ``most`` positions may come from what is kept; how many did.
         Without room for it there are none: whether the session is refused is for its first run to find out. Of the very same
         prompt the rest is there too, for `recall`."""
@@ -172,7 +174,7 @@ class Sessions(Generic[StateT]):
         prompt_len: int,
         reserve_tokens: int,
         now: float,
-    ) -> Session[StateT]:
+    ) -> WorkerSession[StateT]:
         """The session, cut at ``start``, with room up to ``start + n``. Raises NeedRows, Busy."""
         found = self._table.get(session)
         if found is not None and found.layers != layers:
@@ -202,20 +204,20 @@ class Sessions(Generic[StateT]):
 
     def drop(self, session: SessionId) -> bool:
         """Forget a session that has ended, and keep what was computed of its prompt. False when it is not here."""
-        prompt = self._prompts.pop(session, Chain())
+        prompt = self._prompts.pop(session, PrefixKeys())
         found = self._forget(session)
         if found is not None:
             chain = self.prefixes.fitting(prompt.computed(found.state.have), self._new(found.layers).bytes_for)
             self._keep(found, chain, found.last if chain is prompt else None)
         return found is not None
 
-    def _forget(self, session: SessionId) -> Session[StateT] | None:
+    def _forget(self, session: SessionId) -> WorkerSession[StateT] | None:
         found = self._table.pop(session, None)
         if found is not None:
             self.used_bytes -= found.charge_bytes
         return found
 
-    def _keep(self, ended: Session[StateT], chain: Chain, last: LastRow | None) -> None:
+    def _keep(self, ended: WorkerSession[StateT], chain: PrefixKeys, last: LastRow | None) -> None:
         """Copied and not taken over: an ended session's buffers are as long as its answer might have become."""
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
@@ -238,7 +240,7 @@ class Sessions(Generic[StateT]):
             self._prompts.pop(session, None)
         return gone
 
-    def _admit(self, session: SessionId, layers: LayerRange, tokens: int, now: float) -> Session[StateT]:
+    def _admit(self, session: SessionId, layers: LayerRange, tokens: int, now: float) -> WorkerSession[StateT]:
         state = self._new(layers)
         charge = state.bytes_for(tokens)
         if not self._make_room(charge, now, keep=session):
@@ -247,12 +249,12 @@ class Sessions(Generic[StateT]):
                 f" {max(0, self.budget_bytes - self.used_bytes) >> 20} of {self.budget_bytes >> 20} MB are free"
             )
         state.reserve(tokens)
-        made = Session(layers, state, tokens, 0, now)
+        made = WorkerSession(layers, state, tokens, 0, now)
         self._table[session] = made
         self._charge(made, charge)
         return made
 
-    def _grow(self, session: SessionId, found: Session[StateT], tokens: int, now: float) -> None:
+    def _grow(self, session: SessionId, found: WorkerSession[StateT], tokens: int, now: float) -> None:
         steps = -(-(tokens - found.tokens) // GROW_TOKENS)
         granted = found.tokens + steps * GROW_TOKENS
         charge = max(found.state.bytes_for(granted), found.charge_bytes)
@@ -262,7 +264,7 @@ class Sessions(Generic[StateT]):
         found.state.reserve(granted)
         self._charge(found, charge)
 
-    def _charge(self, found: Session[StateT], charge_bytes: int) -> None:
+    def _charge(self, found: WorkerSession[StateT], charge_bytes: int) -> None:
         self.used_bytes += charge_bytes - found.charge_bytes
         found.charge_bytes = charge_bytes
 

@@ -5,7 +5,7 @@ rules differ by architecture, and a wrong one gives wrong answers without a word
 kept as GGUF; each was proven: the logits of all parts, run one after the other, equal those of the whole model bit for bit.
 
 The library does not accept every run of layers as a model: it may insist on a layer with a sliding window, for example. Such a
-part gets *stand-ins*, layers of zeros that no row passes through (`Layout`).
+part gets *stand-ins*, layers of zeros that no row passes through (`BlockLayout`).
 Errors: ModelRefused naming the architecture.
 """
 
@@ -160,7 +160,7 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class BlockLayout:
     """The blocks of a part, each as the number of the model's layer whose kind and shapes it has. Those at the indexes ``real``
     are these layers; the others are stand-ins."""
 
@@ -168,7 +168,7 @@ class Layout:
     real: range
 
 
-def layout_of(metadata: Metadata, layers: LayerRange) -> Layout:
+def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     """``layers`` with the stand-ins without which the library would end its process, or compute something else."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     own, recurrent = range(layers.start, layers.end), recurrent_layers(metadata)
@@ -178,10 +178,10 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> Layout:
     before = [layers.start] * (layers.start % rules.stride)
     if layers.end == count:  # else they stand behind, where rows have left and nothing is computed
         before, more = before + more, []
-    return Layout((*before, *own, *more), range(len(before), len(before) + len(own)))
+    return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
 
 
-def part_metadata(metadata: Metadata, layout: Layout) -> dict[str, Any]:
+def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     """The keys in which a part differs from the whole; None for those that it leaves out."""
     name, count, blocks = metadata["general.architecture"], layer_count(metadata), layout.blocks
     changed: dict[str, Any] = {"block_count": len(blocks), "nextn_predict_layers": None}
@@ -197,7 +197,7 @@ def part_metadata(metadata: Metadata, layout: Layout) -> dict[str, Any]:
     return {f"{name}.{key}": value for key, value in changed.items()}
 
 
-def part_shared(facts: GgufFacts, layout: Layout) -> dict[str, tuple[str, bytes]]:
+def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
     """The factors of rotary frequencies that a part has."""
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):

@@ -36,7 +36,7 @@ from meshd.models.gguf.tokenizer import tokenizer_files
 # files, quantisation or tokenizers. Errors: ModelRefused naming the architecture or the key.
 #
 # llama.cpp rotates adjacent pairs where transformers rotates halves, so its converter permutes the rows of ``attn_q`` and
-# ``attn_k`` of architecture ``llama`` (and of no other here): see `Layout.permuted_heads`.
+# ``attn_k`` of architecture ``llama`` (and of no other here): see `GgufLayout.permuted_heads`.
 
 Json = dict[str, Any]
 
@@ -79,7 +79,7 @@ _LAYER = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class GgufLayout:
     """One GGUF's architecture, read from its metadata."""
 
     architecture: str
@@ -111,7 +111,7 @@ class Layout:
 
 def read_layout(
     metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]], rope_factors: Sequence[float] | None = None
-) -> Layout:
+) -> GgufLayout:
     """The layout of a GGUF from its metadata, its tensors' shapes (row-major, as numpy has them) and the values of
     `ROPE_FACTORS`, if it has that tensor."""
     architecture = str(metadata.get("general.architecture", ""))
@@ -154,7 +154,7 @@ def read_layout(
         value = metadata.get(f"tokenizer.ggml.{source}_token_id")
         if value is not None:
             config[key] = int(value)
-    return Layout(architecture, config)
+    return GgufLayout(architecture, config)
 
 
 class _Keys:
@@ -295,7 +295,7 @@ def _refuse_unknown_types(model: Gguf) -> None:
             raise ModelRefused(f"GGUF tensor {tensor.name!r} has type {kind}, which cannot be converted") from error
 
 
-def _plans(model: Gguf, layout: Layout) -> Iterator[TensorPlan]:
+def _plans(model: Gguf, layout: GgufLayout) -> Iterator[TensorPlan]:
     for tensor in model.tensors:
         if tensor.name == ROPE_FACTORS:  # it stands in the config
             continue

@@ -15,7 +15,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.dtypes import DTYPES  # after the check for the extra
 from meshd.errors import NeedRows
 from meshd.inference.llama_engine.library import widen
-from meshd.inference.llama_engine.stage import SessionState, Stage
+from meshd.inference.llama_engine.stage import LlamaStage, LlamaState
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.stage import Item
 from meshd.models.manifest import read_manifest
@@ -35,12 +35,12 @@ class Chain:
     def __init__(self, folder: Path, *ends: int, **options: Any) -> None:
         bounds = [0, *ends]
         options = {"threads": 1, "kv_bytes": 32 * MB} | options
-        self.stages = [Stage(folder, LayerRange(a, b), **options) for a, b in zip(bounds, ends, strict=False)]
+        self.stages = [LlamaStage(folder, LayerRange(a, b), **options) for a, b in zip(bounds, ends, strict=False)]
 
-    def states(self) -> list[SessionState]:
+    def states(self) -> list[LlamaState]:
         return [stage.state(stage.layers) for stage in self.stages]
 
-    def step(self, *parts: tuple[list[SessionState], list[int]]) -> list[Any]:
+    def step(self, *parts: tuple[list[LlamaState], list[int]]) -> list[Any]:
         """Logits of all the ids of each session, computed in one batch."""
         rows = [np.array(ids, np.int64) for _, ids in parts]
         for number, stage in enumerate(self.stages):
@@ -107,7 +107,7 @@ def test_slices_equal_the_whole(tmp_path: Path, architecture: str, ends: tuple[i
 def test_a_part_of_a_stage_is_the_same_as_a_stage_of_its_own(llama: tuple[Path, Any], cuts: tuple[int, ...]) -> None:
     """Also where it begins and ends within a slice."""
     folder, truth = llama
-    stage = Stage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=cuts)
+    stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=cuts)
     rows: Any = np.array(IDS, np.int64)
     for layers in (LayerRange(0, 2), LayerRange(2, 3), LayerRange(3, 6)):
         n = len(rows)
@@ -174,7 +174,7 @@ def test_a_copy_goes_on_as_its_source(llama: tuple[Path, Any]) -> None:
 
 
 def test_the_stage_finds_itself_exact_and_measures_its_speed(llama: tuple[Path, Any]) -> None:
-    stage = Stage(llama[0], LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
+    stage = LlamaStage(llama[0], LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
     assert stage.measure() == []
     assert stage.deterministic
     assert min(stage.layer_ms_1, stage.layer_ms_64) > 0
@@ -185,7 +185,7 @@ def test_answers_are_computed_so_few_at_once_that_company_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M"), tmp_path / "m")
-    stage = Stage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
+    stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage._answer_rows = 32  # too many for K-quants
     assert stage.measure() == []
     assert stage._answer_rows == 7
@@ -199,7 +199,9 @@ def test_answers_are_computed_so_few_at_once_that_company_changes_no_bit(
 
 def test_fast_settings_answer_nearly_the_same_and_have_another_name(llama: tuple[Path, Any]) -> None:
     folder, truth = llama
-    exact, fast = (Stage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, exact=exact) for exact in (True, False))
+    exact, fast = (
+        LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, exact=exact) for exact in (True, False)
+    )
     assert exact.arith != fast.arith
     got = fast.lm_head(fast.forward(LayerRange(0, 6), np.array(IDS, np.int64)))
     assert np.linalg.norm(got - truth) < 0.1 * np.linalg.norm(truth)
@@ -221,7 +223,7 @@ def test_its_qspec_is_recorded_without_torch_and_tells_a_missing_layer(llama: tu
     folder, _ = llama
     spec = read_manifest(folder).spec
     qspec = QspecFile(record(folder), spec)
-    stage = Stage(folder, spec.whole, threads=1, kv_bytes=32 * MB)
+    stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=32 * MB)
 
     def rows(prompt: int, boundary: int) -> Any:
         n = len(qspec.golden[prompt].ids)
@@ -253,7 +255,7 @@ def test_the_library_widens_weights_as_the_gguf_package_does(kind: str) -> None:
 
 def test_a_recording_reads_its_weights_for_many_prompts_at_once(tmp_path: Path) -> None:
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", layers=2), tmp_path / "model")
-    stage = Stage(folder, LayerRange(0, 2), threads=1, kv_bytes=32 * MB, precise=True)
+    stage = LlamaStage(folder, LayerRange(0, 2), threads=1, kv_bytes=32 * MB, precise=True)
     ids = np.array(IDS[:12])
     items = [Item(stage.state(stage.layers), 0, len(ids), len(ids), len(ids), ids) for _ in range(12)]
     assert [sum(item.n for item in together) for together in stage._passes(items)] == [48, 48, 48]
@@ -268,7 +270,7 @@ def test_long_prompts_on_parts_of_a_slice_do_not_disturb_each_other(tmp_path, ar
     numbers, prompt = np.random.default_rng(7), 700
     texts = [numbers.integers(3, len(TOKENS), prompt + 12) for _ in range(4)]
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture)
-    stage = Stage(stored(source, tmp_path / "m"), LayerRange(0, 6), threads=2, kv_bytes=64 * MB)
+    stage = LlamaStage(stored(source, tmp_path / "m"), LayerRange(0, 6), threads=2, kv_bytes=64 * MB)
     stage.measure()
     routes = [[LayerRange(0, 6)], [LayerRange(0, 2), LayerRange(2, 6)]]
     states = [{part: stage.state(part) for part in routes[n % 2]} for n in range(4)]

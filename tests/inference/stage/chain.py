@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from meshd.inference.torch_engine.kv import SessionState
-from meshd.inference.torch_engine.stage import Item, Stage
+from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.vocabulary import LayerRange
 
 
@@ -35,14 +35,14 @@ class Share:
 class Chain:
     """Stages that meet end to end; ``ranges`` may be narrower than what each stage holds."""
 
-    def __init__(self, stages: Sequence[Stage], ranges: Sequence[LayerRange] | None = None) -> None:
+    def __init__(self, stages: Sequence[TorchStage], ranges: Sequence[LayerRange] | None = None) -> None:
         self.stages = list(stages)
         self.ranges = list(ranges or [stage.layers for stage in stages])
 
     @classmethod
     def cut(cls, folder: Path, cuts: Sequence[int], **options: Any) -> Chain:
         ranges = [LayerRange(a, b) for a, b in pairwise(cuts)]
-        return cls([Stage(folder, layers, **options) for layers in ranges])
+        return cls([TorchStage(folder, layers, **options) for layers in ranges])
 
     def session(self, prompt_len: int) -> Session:
         pairs = zip(self.stages, self.ranges, strict=True)

@@ -7,7 +7,7 @@ import torch
 
 from meshd.errors import ModelRefused
 from meshd.inference.torch_engine import linears
-from meshd.inference.torch_engine.stage import Item, Stage
+from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.vocabulary import LayerRange
 from tests.inference.stage.chain import Chain, Share, some_ids, whole
 from tests.inference.stage.checkpoints import PACKED, SINGLE, VOCABULARY
@@ -59,7 +59,7 @@ def test_company_and_rewinding_change_nothing(tiny: Made, name: str) -> None:
 def test_a_part_of_what_is_held_can_be_run(tiny: Made, name: str) -> None:
     """A session may use 1..3 of a stage that holds 0..4, beside sessions that use all of it."""
     folder, model = tiny(name)
-    stage = Stage(folder, LayerRange(0, 4))
+    stage = TorchStage(folder, LayerRange(0, 4))
     ids = some_ids(TOTAL, VOCABULARY, 5)
     in_parts = Chain([stage] * 3, [LayerRange(0, 1), LayerRange(1, 3), LayerRange(3, 4)])
     in_one = Chain([stage])
@@ -112,7 +112,7 @@ def test_a_step_that_broke_off_leaves_nothing_behind(tiny: Made, name: str) -> N
 def test_a_prompts_later_chunks_may_be_asked_for_less_than_all_rows(tiny: Made, name: str) -> None:
     """As a prompt in chunks is: nothing of the first ones, and the last row of the last."""
     folder, model = tiny(name)
-    stage = Stage(folder, LayerRange(0, 4))
+    stage = TorchStage(folder, LayerRange(0, 4))
     ids = some_ids(PROMPT, VOCABULARY)
     state = stage.state()
     for start, end, emit in ((0, 8, 0), (8, 16, 0), (16, PROMPT, 2)):

@@ -12,7 +12,7 @@ import torch
 
 from meshd.inference.torch_engine import attention, determinism, linears
 from meshd.inference.torch_engine.kv import PackedState
-from meshd.inference.torch_engine.stage import Stage
+from meshd.inference.torch_engine.stage import TorchStage
 from meshd.vocabulary import LayerRange
 from tests.inference.stage.chain import Chain, Session, Share, some_ids, whole
 from tests.inference.stage.checkpoints import VOCABULARY, reference
@@ -106,14 +106,14 @@ def test_the_trial_notices_attention_that_depends_on_company(tiny: Made, monkeyp
         return result + 0.01 if len(part) > 1 else result
 
     monkeypatch.setattr(attention, "_rows", sociable)
-    stage = Stage(folder, LayerRange(0, 2))
+    stage = TorchStage(folder, LayerRange(0, 2))
     assert not stage.deterministic
     assert any("deterministic arithmetic is off" in warning for warning in stage.warnings)
 
 
 def test_norms_with_a_row_of_weights_for_each_head_are_no_routers(tmp_path: Path) -> None:
     model = reference("cohere", tmp_path, torch.bfloat16, use_qk_norm=True)
-    stage = Stage(tmp_path, LayerRange(0, 4))
+    stage = TorchStage(tmp_path, LayerRange(0, 4))
     assert stage.deterministic, stage.warnings
     ids = some_ids(60, VOCABULARY)
     chain = Chain([stage])
@@ -231,16 +231,16 @@ def test_heads_that_stand_together_see_what_they_see_apart(heads: int, groups: i
 
 def test_arith_names_the_arithmetic_and_not_the_layers(tiny: Made) -> None:
     folder, _ = tiny("llama", torch.bfloat16)
-    first, last = (Stage(folder, layers) for layers in (LayerRange(0, 1), LayerRange(1, 4)))
-    plain = Stage(folder, LayerRange(0, 1), prepack="off")
+    first, last = (TorchStage(folder, layers) for layers in (LayerRange(0, 1), LayerRange(1, 4)))
+    plain = TorchStage(folder, LayerRange(0, 1), prepack="off")
     assert first.arith == last.arith
     assert (first.arith != plain.arith) == linears.prepacks()
-    assert Stage(folder, LayerRange(0, 1), dtype="fp32").arith not in (first.arith, plain.arith)
+    assert TorchStage(folder, LayerRange(0, 1), dtype="fp32").arith not in (first.arith, plain.arith)
 
 
 def test_fp32_says_that_it_is_not_deterministic(tiny: Made) -> None:
     folder, _ = tiny("llama")
-    stage = Stage(folder, LayerRange(0, 4))
+    stage = TorchStage(folder, LayerRange(0, 4))
     assert stage.dtype == "fp32"
     assert not stage.deterministic
     assert any("deterministic arithmetic is off" in warning for warning in stage.warnings)

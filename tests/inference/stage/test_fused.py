@@ -7,11 +7,11 @@ import torch
 from transformers.models.qwen3.modeling_qwen3 import apply_rotary_pos_emb
 
 from meshd.inference.torch_engine import fused, linears
-from meshd.inference.torch_engine.attention import Layout, Segment
+from meshd.inference.torch_engine.attention import SessionRows, StepLayout
 from meshd.inference.torch_engine.fused import Shape
 from meshd.inference.torch_engine.kv import PackedState
 from meshd.inference.torch_engine.model import build
-from meshd.inference.torch_engine.stage import Stage
+from meshd.inference.torch_engine.stage import TorchStage
 from meshd.vocabulary import LayerRange
 from tests.inference.stage.chain import Chain, some_ids, whole
 from tests.inference.stage.checkpoints import VOCABULARY
@@ -36,7 +36,7 @@ def test_in_fp32_every_row_equals_the_whole_model(tiny: Made, name: str) -> None
         parts: list[torch.Tensor] = []
         for start, end in ((0, 24), (24, 40), (40, 41), (41, 46)):
             n = end - start
-            layout = Layout([Segment(states[i], start, n, 40, i * n) for i in range(2)])
+            layout = StepLayout([SessionRows(states[i], start, n, 40, i * n) for i in range(2)])
             rows = torch.cat([ids[start:end], other[start:end]])
             parts.append(layers.logits(layers.residual(ALL, rows, layout)[:n]))
     torch.testing.assert_close(torch.cat(parts), whole(model, ids), atol=1e-5, rtol=0)
@@ -77,7 +77,7 @@ def test_norms_and_rotations_are_the_modules_to_the_bit(tiny: Made) -> None:
 
 def test_a_part_of_what_is_held_gives_the_same_bits(tiny: Made) -> None:
     folder, _ = tiny("qwen3", torch.bfloat16)
-    stage = Stage(folder, ALL)
+    stage = TorchStage(folder, ALL)
     ids = some_ids(20, VOCABULARY)
     parts = Chain([stage] * 2, [LayerRange(0, 3), LayerRange(3, 4)])
     entire = Chain([stage])
@@ -100,7 +100,7 @@ def test_other_forms_are_left_to_the_modules(tiny: Made, name: str) -> None:
 def test_layers_that_compute_something_else_are_found_out(tiny: Made, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, model = tiny("llama", torch.bfloat16)
     monkeypatch.setattr(fused, "_turn", lambda x, _cos, _sin: x)
-    stage = Stage(folder, ALL)
+    stage = TorchStage(folder, ALL)
     assert stage._fused is None
     assert any("fused" in warning for warning in stage.warnings)
     ids = some_ids(30, VOCABULARY)

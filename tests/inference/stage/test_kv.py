@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.torch_engine.kv import GRAIN_TOKENS, PackedState, capacity_for
-from meshd.inference.torch_engine.stage import Item, Stage
+from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.vocabulary import LayerRange
 from tests.inference.stage.chain import some_ids
 from tests.inference.stage.checkpoints import VOCABULARY
@@ -62,7 +62,7 @@ def test_capacity_holds_what_it_is_for(tokens: int) -> None:
 
 @pytest.mark.parametrize("name", ["llama", "gemma3"])
 def test_bytes_are_as_announced(tiny: Made, name: str) -> None:
-    stage = Stage(tiny(name)[0], LayerRange(0, 4))
+    stage = TorchStage(tiny(name)[0], LayerRange(0, 4))
     for layers in (LayerRange(0, 3), LayerRange(1, 2), LayerRange(0, 4)):
         state = stage.state(layers)
         state.reserve(90)
@@ -73,7 +73,7 @@ def test_bytes_are_as_announced(tiny: Made, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["llama", "lfm2"])
 def test_steps_that_cannot_be_are_refused_before_anything_is_computed(tiny: Made, name: str) -> None:
-    stage = Stage(tiny(name)[0], LayerRange(0, 2))
+    stage = TorchStage(tiny(name)[0], LayerRange(0, 2))
     ready, short = stage.state(), stage.state()
     ids = some_ids(8, VOCABULARY)
     stage.step(stage.layers, [Item(ready, 0, 5, 0, 5, ids[:5])])
@@ -85,13 +85,13 @@ def test_steps_that_cannot_be_are_refused_before_anything_is_computed(tiny: Made
         stage.step(LayerRange(1, 3), [])
     with pytest.raises(RangeNotHeld):
         stage.lm_head(torch.zeros(1, 64))
-    later = Stage(tiny(name)[0], LayerRange(2, 4))
+    later = TorchStage(tiny(name)[0], LayerRange(2, 4))
     with pytest.raises(RangeNotHeld):
         later.embed(ids)
 
 
 def test_a_step_without_rows_only_cuts(tiny: Made) -> None:
-    stage = Stage(tiny("llama")[0], LayerRange(0, 2))
+    stage = TorchStage(tiny("llama")[0], LayerRange(0, 2))
     state, ids = stage.state(), some_ids(8, VOCABULARY)
     stage.step(stage.layers, [Item(state, 0, 8, 0, 8, ids)])
     (out,) = stage.step(stage.layers, [Item(state, 6, 0, 0, 8, ids[:0])])
@@ -100,7 +100,7 @@ def test_a_step_without_rows_only_cuts(tiny: Made) -> None:
 
 
 def test_rows_that_are_not_emitted_are_logged(tiny: Made) -> None:
-    stage = Stage(tiny("llama")[0], LayerRange(0, 2))
+    stage = TorchStage(tiny("llama")[0], LayerRange(0, 2))
     emitted, silent, ids = stage.state(), stage.state(), some_ids(8, VOCABULARY)
     (rows,) = stage.step(stage.layers, [Item(emitted, 0, 8, 8, 8, ids)])
     (none,) = stage.step(stage.layers, [Item(silent, 0, 8, 0, 8, ids)])

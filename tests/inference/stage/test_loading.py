@@ -15,8 +15,8 @@ from safetensors.torch import load_file, save_file
 from meshd.errors import ModelRefused
 from meshd.inference.torch_engine import determinism
 from meshd.inference.torch_engine.model import build
-from meshd.inference.torch_engine.stage import Stage
-from meshd.inference.torch_engine.weights import Checkpoint
+from meshd.inference.torch_engine.stage import TorchStage
+from meshd.inference.torch_engine.weights import TensorIndex
 from meshd.vocabulary import LayerRange
 from tests.inference.stage.chain import Chain, some_ids, whole
 from tests.inference.stage.checkpoints import VOCABULARY, reference
@@ -55,16 +55,16 @@ def test_w26_a_missing_file_is_named_with_its_layer_and_only_where_it_is_needed(
             assert file != gone
     (copy / gone).unlink()
 
-    assert Stage(copy, LayerRange(0, 2)).layers == LayerRange(0, 2)
+    assert TorchStage(copy, LayerRange(0, 2)).layers == LayerRange(0, 2)
     with pytest.raises(ModelRefused, match=rf"{gone}.*layer 3") as caught:
-        Stage(copy, LayerRange(2, 4))
+        TorchStage(copy, LayerRange(2, 4))
     assert "layer 3" in caught.value.message
 
 
 def test_w26_an_index_without_total_size_is_accepted(copy: Path) -> None:
     index = copy / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": _index(copy)}))
-    assert Stage(copy, ALL).packs
+    assert TorchStage(copy, ALL).packs
 
 
 def test_w26_a_tensor_that_no_file_holds_is_named(copy: Path) -> None:
@@ -72,9 +72,9 @@ def test_w26_a_tensor_that_no_file_holds_is_named(copy: Path) -> None:
     files = _index(copy)
     del files["model.layers.2.mlp.down_proj.weight"]
     index.write_text(json.dumps({"weight_map": files}))
-    assert Stage(copy, LayerRange(0, 2)).packs
+    assert TorchStage(copy, LayerRange(0, 2)).packs
     with pytest.raises(ModelRefused, match=r"layer 2: model\.layers\.2\.mlp\.down_proj\.weight"):
-        Stage(copy, LayerRange(1, 4))
+        TorchStage(copy, LayerRange(1, 4))
 
 
 def test_w26_a_tensor_of_another_shape_is_refused(copy: Path) -> None:
@@ -84,14 +84,14 @@ def test_w26_a_tensor_of_another_shape_is_refused(copy: Path) -> None:
     tensors[name] = tensors[name][:-1].contiguous()
     save_file(tensors, path)
     with pytest.raises(ModelRefused, match=r"layers\.1\.mlp\.up_proj.*layer 1.*shape"):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
 
 
 def test_a_file_cut_short_is_refused(copy: Path) -> None:
     path = copy / _index(copy)["model.layers.1.mlp.up_proj.weight"]
     path.write_bytes(path.read_bytes()[:-10])
     with pytest.raises(ModelRefused, match="cut short"):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
 
 
 @pytest.mark.parametrize(
@@ -107,14 +107,14 @@ def test_a_header_that_lies_is_refused(copy: Path, change: Any, message: str) ->
     path = copy / _index(copy)["model.layers.1.mlp.up_proj.weight"]
     _edit_header(path, lambda header: change({k: v for k, v in header.items() if k != "__metadata__"}))
     with pytest.raises(ModelRefused, match=message):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
 
 
 def test_an_index_may_not_point_out_of_its_folder(copy: Path) -> None:
     index = copy / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": {"model.embed_tokens.weight": "../other/model.safetensors"}}))
     with pytest.raises(ModelRefused, match="not a file of this folder"):
-        Checkpoint(copy)
+        TensorIndex(copy)
 
 
 def test_weights_that_are_not_finite_are_refused_by_name(copy: Path) -> None:
@@ -123,9 +123,9 @@ def test_weights_that_are_not_finite_are_refused_by_name(copy: Path) -> None:
     tensors = load_file(path)
     tensors[name][3, 3] = float("nan")
     save_file(tensors, path)
-    assert Stage(copy, LayerRange(0, 3)).packs
+    assert TorchStage(copy, LayerRange(0, 3)).packs
     with pytest.raises(ModelRefused, match=r"layer 3.*q_proj.*not finite"):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
 
 
 @pytest.mark.parametrize("name", ["llama3_rope_tied", "llama", "gemma3"])
@@ -133,7 +133,7 @@ def test_w29_the_last_stage_has_the_head_that_belongs_to_it(tiny: Made, name: st
     folder, model = tiny(name)
     tied = model.config.tie_word_embeddings
     assert tied == (name != "llama")
-    checkpoint = Checkpoint(folder)
+    checkpoint = TensorIndex(folder)
     source = next(n for n in checkpoint.files if ("embed_tokens" if tied else "lm_head") in n)
     last = build(folder, LayerRange(2, 4), "auto")
     head = last.model.get_output_embeddings().weight
@@ -174,7 +174,7 @@ def test_tensors_that_no_module_wants_are_left_out(copy: Path) -> None:
     (copy / "model.safetensors.index.json").write_text(
         json.dumps({"weight_map": files | dict.fromkeys(kept, "kept.safetensors")})
     )
-    assert Stage(copy, ALL).packs
+    assert TorchStage(copy, ALL).packs
 
 
 def test_a_middle_stage_holds_its_layers_only(tiny: Made) -> None:
@@ -212,7 +212,7 @@ def test_models_that_cannot_be_served_are_refused(copy: Path, change: dict[str, 
     path = copy / "config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
     with pytest.raises(ModelRefused, match=message):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
 
 
 def test_code_in_the_folder_is_never_run(copy: Path) -> None:
@@ -225,15 +225,15 @@ def test_code_in_the_folder_is_never_run(copy: Path) -> None:
     }
     path.write_text(json.dumps(json.loads(path.read_text()) | evil))
     with pytest.raises(ModelRefused):
-        Stage(copy, ALL)
+        TorchStage(copy, ALL)
     assert not mark.exists()
 
 
 def test_layers_beyond_the_model_and_folders_without_one_are_refused(copy: Path, tmp_path: Path) -> None:
     with pytest.raises(ModelRefused, match="has 4 layers"):
-        Stage(copy, LayerRange(0, 5))
+        TorchStage(copy, LayerRange(0, 5))
     with pytest.raises(ModelRefused, match="holds neither"):
-        Stage(tmp_path, ALL)
+        TorchStage(tmp_path, ALL)
 
 
 @pytest.mark.parametrize("name", ["bloom", "lfm2"])
@@ -243,7 +243,7 @@ def test_an_architecture_that_packing_does_not_fit_is_found_out(
     """Even on the list it would not be packed: ALiBi and convolutions never reach the attention function."""
     folder, model = tiny(name)
     monkeypatch.setattr(determinism, "PACKABLE", determinism.PACKABLE | {name})
-    stage = Stage(folder, ALL)
+    stage = TorchStage(folder, ALL)
     assert not stage.packs
     assert any("differ" in warning for warning in stage.warnings)
     ids = some_ids(12, VOCABULARY)
@@ -258,10 +258,10 @@ def test_new_weights_in_bf16_are_packed_and_a_lost_cache_is_still_noticed(tmp_pa
         folder = tmp_path / str(seed)
         reference(name, folder, torch.bfloat16, noise=0.0, seed=seed)
         for layers in (LayerRange(0, 2), LayerRange(1, 3)):
-            stage = Stage(folder, layers)
+            stage = TorchStage(folder, layers)
             assert (stage.packs, stage.warnings) == (True, [])
 
-            def forgets(layers: LayerRange, rows: torch.Tensor, ends: Sequence[int], stage: Stage = stage) -> Any:
+            def forgets(layers: LayerRange, rows: torch.Tensor, ends: Sequence[int], stage: TorchStage = stage) -> Any:
                 parts = zip([0, *ends[:-1]], ends, strict=True)
                 return torch.cat([stage._chunks(layers, rows[start:end], [end - start]) for start, end in parts])
 
@@ -274,7 +274,7 @@ def test_a_model_with_fewer_positions_than_the_trials_have_rows(
     tmp_path: Path, dtype: torch.dtype, positions: int
 ) -> None:
     model = reference("gpt2", tmp_path, dtype, n_positions=positions)
-    stage = Stage(tmp_path, ALL)
+    stage = TorchStage(tmp_path, ALL)
     assert stage.packs
     assert stage.deterministic == (dtype == torch.bfloat16)
     assert all(ms > 0 for ms in stage.measure())
@@ -288,6 +288,6 @@ def test_a_model_with_fewer_positions_than_the_trials_have_rows(
 
 def test_progress_rises_to_one(copy: Path) -> None:
     seen: list[float] = []
-    Stage(copy, ALL, progress=seen.append)
+    TorchStage(copy, ALL, progress=seen.append)
     assert seen == sorted(seen)
     assert seen[-1] == 1.0

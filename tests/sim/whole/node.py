@@ -22,8 +22,8 @@ from meshd.errors import EngineFailed
 from meshd.identity.node_key import Identity, NodeKey
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import HashEngine
-from meshd.node.sockets import Sockets
-from meshd.node.stage_loader import StageLoader
+from meshd.node.listen import Sockets
+from meshd.node.load_stage import StageLoader
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
 from tests.sim.whole.net import Listener, Net
 from tests.sim.whole.world import NODE, Processes

@@ -134,9 +134,9 @@ def sealed(
             mock.patch.object(trio.to_thread, "run_sync", _inline),
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
-            mock.patch("meshd.gossip.health_sampler.sample", _health),
+            mock.patch("meshd.node.health.sample", _health),
             mock.patch("meshd.gossip.addresses.interfaces", list),
-            mock.patch("meshd.gossip.node._suspended_s", float),
+            mock.patch("meshd.gossip.service._suspended_s", float),
             mock.patch("meshd.daemon.interfaces", list),
             mock.patch("meshd.daemon._stop_signals", return_value=contextlib.nullcontext(told_to_stop)),
         ):

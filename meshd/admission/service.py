@@ -1,0 +1,237 @@
+"""This node's part in admission: what it proves of itself, whom it probes, what it answers to probes. Composition.
+
+One object for the daemon: `verdict` goes to the roster, `proving` around the loader, `serve` gets streams whose kind begins with
+``probe``, `look` is called when the room changed, `consider` when a prefill has begun.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.admission.book import VerdictBook
+from meshd.admission.probe_server import ProbeServer
+from meshd.admission.prober import Prober
+from meshd.admission.qspec import Expected, GoldenPrompt, Noise, RecordedModel, RehearsalModel
+from meshd.admission.self_check import ProvingLoader
+from meshd.admission.spot_check import SpotChecker
+from meshd.directory import Directory
+from meshd.errors import MeshdError, ModelNotFound, ModelRefused
+from meshd.eventlog import EventLog
+from meshd.inference.engine import Engine
+from meshd.inference.engines import engine_of
+from meshd.inference.supervisor import Loader
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.qspec import QspecFile
+from meshd.models.store import LocalModel, ModelStore
+from meshd.sharing.fetch import Fetcher
+from meshd.vocabulary import Advert, ModelSpec, NodeId, Route
+
+# --- where the qspec comes from ---------------------------------------------------------------------------------------
+# What this node compares stages with: computed for the rehearsal model, else read from a qspec, its own or a neighbour's.
+#
+# Owns where the qspec comes from. A node that has the model has the qspec beside it, since `meshd pull` records it and a fetch
+# from neighbours brings it along. One whose copy has none (it was pulled where there is no torch) asks its neighbours, and
+# where none has one either, and torch and the whole model are here, records it in a child process; until then nobody is judged.
+# A neighbour's qspec is taken at its word, as its owner has the mesh key; it is checked for shape and model only.
+#
+# Errors: ModelNotFound, ModelRefused, saying what is missing and where it would come from.
+
+ASK_AGAIN_S: Final = 5.0
+
+
+class Expectations:
+    """Implements `admission.prober.ExpectationSource`. ``bring_qspec`` puts a neighbour's qspec beside the stored model."""
+
+    def __init__(
+        self,
+        store: ModelStore,
+        served: Callable[[], LocalModel | None],
+        bring_qspec: Callable[[str], Awaitable[None]],
+        log: Callable[[str], None],
+    ) -> None:
+        self._store = store
+        self._served = served
+        self._bring_qspec = bring_qspec
+        self._log = log
+        self._known: dict[str, Expected] = {}
+        self._record, self._to_record = trio.open_memory_channel[Path](1)
+        self._recorded: set[Path] = set()
+        self._ask_from: dict[str, float] = {}
+
+    async def __call__(self, digest: str) -> Expected:
+        known = self._known.get(digest)
+        if known is None:
+            known = await self._find(digest)
+            self._known = {digest: known}  # one model is served at a time
+        return known
+
+    async def _find(self, digest: str) -> Expected:
+        served = self._served()
+        if served is not None and served.spec.digest == digest and served.rehearsal is not None:
+            return RehearsalModel(served.rehearsal.num_layers, served.rehearsal.seed)
+        try:
+            return await trio.to_thread.run_sync(self._read, digest)
+        except ModelRefused as error:
+            missing = error
+        now = trio.current_time()
+        if now < self._ask_from.get(digest, now):
+            raise missing
+        self._ask_from[digest] = now + ASK_AGAIN_S
+        try:
+            await self._bring_qspec(digest)
+        except MeshdError as error:
+            await self._have_recorded(digest)
+            raise ModelNotFound(f"{missing.message}; {error.message}") from error
+        return await trio.to_thread.run_sync(self._read, digest)
+
+    async def run(self) -> None:
+        """Record what is to be recorded, until cancelled."""
+        async for folder in self._to_record:
+            self._log(f"nobody has a qspec of {folder.name}: recording it")
+            command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
+            try:
+                done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+            except OSError as error:  # no memory or no descriptor is left: whoever asks next has it tried again
+                self._log(f"no qspec: {error.strerror or error}")
+                self._recorded.discard(folder)
+                continue
+            said = done.stderr.decode("utf-8", "replace").strip().splitlines()
+            self._log(
+                "the qspec is recorded" if done.returncode == 0 else f"no qspec: {said[-1] if said else 'it died'}"
+            )
+
+    async def _have_recorded(self, digest: str) -> None:
+        """Ask for a recording, once, where one can be made."""
+        folder = await trio.to_thread.run_sync(self._whole, digest)
+        if folder is not None and folder not in self._recorded:
+            with contextlib.suppress(trio.WouldBlock):
+                self._record.send_nowait(folder)
+                self._recorded.add(folder)
+
+    def _whole(self, digest: str) -> Path | None:
+        """The model's folder, if all of it is here and there is an engine to run it."""
+        stored = self._store.by_digest(digest)
+        if stored is None or not engine_of(stored.spec.dtype).installed:
+            return None
+        return stored.path if stored.open().held() == (stored.spec.whole,) else None
+
+    def _read(self, digest: str) -> Expected:
+        stored = self._store.by_digest(digest)
+        if stored is None:
+            raise ModelRefused(f"no qspec: model {digest[:16]} is not in the store")
+        if not stored.qspec.is_file():
+            raise ModelRefused(f"{stored.name} has no qspec here ('meshd qspec {stored.name}' records it)")
+        return recorded_model(stored.qspec, stored.manifest.spec)
+
+
+def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:
+    """What the qspec at ``path`` expects. Raises ModelRefused."""
+    qspec = QspecFile(path, spec)
+    golden = [GoldenPrompt(each.ids, each.argmax, each.margin) for each in qspec.golden]
+    noise = Noise(*qspec.noise) if qspec.noise else None
+    return RecordedModel(golden, qspec.rows, hidden_size=spec.hidden_size, num_layers=spec.num_layers, noise=noise)
+
+
+# --- the service ------------------------------------------------------------------------------------------------------
+
+PREFIX: Final = "probe"
+
+
+class AdmissionService:
+    """Run it in a nursery. ``enabled`` is ``--admit``; ``on_verdict`` is called when a verdict changed."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        store: ModelStore,
+        links: Links,
+        fetcher: Fetcher,
+        *,
+        enabled: bool,
+        served: Callable[[], LocalModel | None],
+        engine: Callable[[], Engine | None],
+        directory: Callable[[], Directory],
+        log: EventLog,
+        on_verdict: Callable[[], None],
+    ) -> None:
+        self._node_id, self._enabled, self._log = node_id, enabled, log
+        self._rng = random.SystemRandom()  # which prompts: nobody should know beforehand
+        self._expectations = Expectations(
+            store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text)
+        )
+        self._book = VerdictBook(node_id, enabled=enabled)
+        self._server = ProbeServer(engine)
+        self._prober = Prober(
+            self._book,
+            links,
+            directory=directory,
+            digest=lambda: _digest(served()),
+            expectations=self._expectations,
+            rng=self._rng,
+            on_verdict=on_verdict,
+            on_event=lambda name, fields: log.emit(name, **fields),
+        )
+        self._spots = SpotChecker(
+            node_id,
+            links,
+            engine=engine,
+            directory=directory,
+            quarantine=self._prober.quarantine,
+            doubt=self._prober.doubt,
+            rng=self._rng,
+        )
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._prober.run)
+            nursery.start_soon(self._expectations.run)
+            nursery.start_soon(self._spots.run)
+
+    def verdict(self, advert: Advert) -> tuple[bool | None, str]:
+        """`Roster.verdict`."""
+        return self._book.verdict(advert)
+
+    def look(self) -> None:
+        """The room may have changed."""
+        self._prober.look()
+
+    def quarantine(self, node: NodeId, reason: str) -> None:
+        """A node sent rows that no honest stage makes."""
+        self._prober.quarantine(node, reason)
+
+    def consider(self, ids: Sequence[int], route: Route) -> None:
+        """A prefill has begun: one in a hundred is computed twice."""
+        if self._enabled:
+            self._spots.consider(ids, route)
+
+    def proving(self, load: Loader) -> ProvingLoader:
+        """``load``, and the engine proven before it counts as loaded."""
+        return ProvingLoader(
+            load,
+            self._node_id,
+            self._expectations,
+            enabled=self._enabled,
+            rng=self._rng,
+            log=lambda text: self._log.emit("unproven", level="warning", text=text),
+        )
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """A stream of a peer that probes this node. Raises what to end it with."""
+        await self._server.serve(peer, message, stream)
+
+    @property
+    def counters(self) -> Mapping[str, int]:
+        """For ``/status``."""
+        return {**self._prober.counters, **self._spots.counters, "probes_answered": self._server.answered}
+
+
+def _digest(served: LocalModel | None) -> str:
+    return served.spec.digest if served is not None else ""

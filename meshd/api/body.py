@@ -1,0 +1,162 @@
+"""From a request's body to a `GenerationRequest`: what `/chain` and `/v1/*` have in common.
+
+Pure but for asking the text side for token ids. Everything that can be wrong with a request is found here, before any hop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from meshd.api.fields import Fields, checked_text, shown
+from meshd.api.node import ApiNode
+from meshd.api.parameters import supported
+from meshd.chain.request import GenerationRequest
+from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
+from meshd.inference.engine import Sampling
+from meshd.inference.text.text import Text
+from meshd.vocabulary import ModelSpec
+
+MAX_MESSAGES = 4096
+_CHARS_PER_TOKEN = 8  # twice what usual text has
+_CUT_TOKENS = 16  # so many more than the whole text has may its cut beginning have
+ROLES = ("system", "user", "assistant", "developer")
+
+
+@dataclass(frozen=True, slots=True)
+class EntryModel:
+    """What this node needs to own a request."""
+
+    text: Text
+    spec: ModelSpec
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedRequest:
+    """A request that can be run. ``max_tokens`` in it is cut to the context. ``stops`` are the API's business."""
+
+    request: GenerationRequest
+    stops: tuple[str, ...]
+    stream: bool
+
+
+def owner(node: ApiNode) -> EntryModel | None:
+    """This node's text side and model, if it can own requests now."""
+    text, spec = node.text(), node.spec()
+    return EntryModel(text, spec) if text is not None and spec is not None else None
+
+
+def not_ready(node: ApiNode) -> NoOtherEntry:
+    """Why this node cannot own requests."""
+    facts = node.facts()
+    why = f"{facts.state}: {facts.reason}" if facts.reason else facts.state
+    return NoOtherEntry(f"this node cannot take requests now ({why}) and knows no other that can")
+
+
+def read_sampling(fields: Fields, node: ApiNode, *, temperature: float, logprobs: int | None = None) -> Sampling:
+    """The sampling parameters; a seed that is not given is drawn here, so that it can be told and used again."""
+    seed = supported(fields, "seed", None)
+    return Sampling(
+        temperature=supported(fields, "temperature", temperature),
+        top_p=supported(fields, "top_p", 1.0),
+        top_k=supported(fields, "top_k", 0),
+        min_p=supported(fields, "min_p", 0.0),
+        seed=(node.rng.getrandbits(32) if seed is None else seed) % 2**63,
+        presence_penalty=supported(fields, "presence_penalty", 0.0),
+        frequency_penalty=supported(fields, "frequency_penalty", 0.0),
+        repetition_penalty=supported(fields, "repetition_penalty", 1.0),
+        logprobs=logprobs,
+    )
+
+
+def read_stops(fields: Fields) -> tuple[str, ...]:
+    """Stop strings."""
+    stops: tuple[str, ...] = supported(fields, "stop", ())
+    return stops
+
+
+def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
+    """How many tokens an answer to ``prompt`` may have. Raises ContextLengthExceeded, or CallerError for no prompt."""
+    if not prompt:
+        raise CallerError(f"{param} is empty: there is nothing to continue", param=param)
+    if len(prompt) >= spec.context:
+        raise ContextLengthExceeded(
+            f"the prompt has {len(prompt)} tokens and {spec.name} a context of {spec.context}: nothing can follow it",
+            param=param,
+        )
+    return spec.context - len(prompt)
+
+
+async def refuse_hopeless(content: str, owner: EntryModel, param: str) -> None:
+    """Raise ContextLengthExceeded for a text whose beginning alone is too long. Texts are tokenized one after the other, so
+    one of megabytes would make every other answer wait."""
+    context = owner.spec.context
+    if len(content) <= _CHARS_PER_TOKEN * context:
+        return
+    begin = await owner.text.encode(content[: _CHARS_PER_TOKEN * context])
+    if len(begin) > context + _CUT_TOKENS:
+        raise ContextLengthExceeded(
+            f"the prompt has more than {len(begin) - _CUT_TOKENS} tokens and {owner.spec.name} a context of {context}",
+            param=param,
+        )
+
+
+async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
+    """Token ids of ``messages`` through the chat template. Raises CallerError, ContextLengthExceeded."""
+    messages = read_messages(fields.get("messages"))
+    variables = fields.get("chat_template_kwargs") or {}
+    text = "".join(message["content"] for message in messages)
+    await refuse_hopeless(text + (str(variables) if variables else ""), owner, "messages")
+    # Most templates leave earlier reasoning out, so it is no reason to refuse; what cannot fit is not rendered either.
+    thoughts = sum(len(message.get("reasoning_content", "")) for message in messages)
+    if thoughts > _CHARS_PER_TOKEN * owner.spec.context:
+        messages = [{"role": message["role"], "content": message["content"]} for message in messages]
+    return await owner.text.chat(messages, variables)
+
+
+def read_messages(value: object) -> list[Mapping[str, Any]]:
+    """Chat messages with their content as plain text. Raises CallerError, or UnsupportedParameter for images and tools."""
+    if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
+        raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
+    return [_message(item, f"messages[{index}]") for index, item in enumerate(value)]
+
+
+def _message(item: object, param: str) -> Mapping[str, Any]:
+    if not isinstance(item, dict):
+        raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
+    role = item.get("role")
+    if role in ("tool", "function") or item.get("tool_calls") or item.get("function_call"):
+        raise UnsupportedParameter(f"{param}: tools are not supported", param=param)
+    if role not in ROLES:
+        raise CallerError(f"{param}.role must be one of {', '.join(ROLES)}, not {shown(role)}", param=f"{param}.role")
+    content = item.get("content")
+    if content is None and role == "assistant":
+        content = ""
+    message = {"role": role, "content": _content(content, f"{param}.content")}
+    reasoning = item.get("reasoning_content")  # of an earlier answer; some templates repeat it
+    if role == "assistant" and isinstance(reasoning, str):
+        message["reasoning_content"] = reasoning.encode("utf-8", "replace").decode()
+    return message
+
+
+def _content(content: object, param: str) -> str:
+    """A string, or a list of text parts joined."""
+    if not isinstance(content, list):
+        return checked_text(content, param)
+    texts = []
+    for index, part in enumerate(content):
+        name = f"{param}[{index}]"
+        if not isinstance(part, dict):
+            raise CallerError(f"{name} must be an object with a type, not {shown(part)}", param=name)
+        if part.get("type") != "text":
+            raise UnsupportedParameter(
+                f"{name}: only text parts are supported, not {shown(part.get('type'))}", param=name
+            )
+        texts.append(checked_text(part.get("text"), f"{name}.text"))
+    return "".join(texts)
+
+
+def with_room(max_tokens: int | None, room: int) -> int:
+    """The most tokens an answer may have: what is asked for, or all that fits."""
+    return room if max_tokens is None else min(max_tokens, room)

@@ -1,0 +1,83 @@
+"""``meshd drain`` and ``meshd resume``: hand over running work, and take work again."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import typer
+
+from meshd.cli.common import Timeout, Url, connect
+from meshd.client import Client, RequestFailed
+from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
+
+
+def drain(
+    url: Url = None,
+    timeout: Timeout = 60.0,
+) -> None:
+    """Hand running answers to other nodes and take no new work."""
+    give_up = time.monotonic() + timeout
+    with connect(url, timeout_s=10) as room:
+        room.post("/admin/drain")
+        while running := _running(room.get("/status")):
+            if time.monotonic() >= give_up:
+                raise LocalError(f"{running} still run after {timeout:g} s; they keep running, nothing new starts")
+            time.sleep(0.1)
+    typer.echo("drained")
+
+
+def _running(status: Mapping[str, Any]) -> str:
+    """What the node has not handed over yet."""
+    kinds = {"requests that it answers": status.get("owned"), "sessions through its layers": status.get("relayed")}
+    return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
+
+
+def resume(url: Url = None) -> None:
+    """Take work again after drain."""
+    with connect(url, timeout_s=10) as room:
+        room.post("/admin/resume")
+    typer.echo("taking work")
+
+
+# --- meshd wait -------------------------------------------------------------------------------------------------------
+# ``meshd wait``: for scripts that must not go on before the room is there.
+
+_REFUSED: Final = (Unauthorized.status, Forbidden.status)
+
+
+def wait(
+    url: Url = None,
+    ready: Annotated[bool, typer.Option("--ready", help="Every layer is held by a node.")] = False,
+    nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
+    replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
+    timeout: Timeout = 60.0,
+) -> None:
+    """Wait until the room is ready. After the timeout, exit with 1 and say what is missing."""
+    give_up = time.monotonic() + timeout
+    while True:
+        try:
+            with connect(url, timeout_s=5) as room:
+                lacking = _lacking(room, ready=ready, nodes=nodes, replicas=replicas)
+        except MeshdError as error:
+            if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
+                raise  # of this device or its caller: no wait cures it
+            lacking = error.message
+        if not lacking:
+            return
+        if time.monotonic() >= give_up:
+            raise LocalError(f"not within {timeout:g} s: {lacking}")
+        time.sleep(0.1)
+
+
+def _lacking(room: Client, *, ready: bool, nodes: int, replicas: int) -> str:
+    hive = room.get("/mesh/hive")
+    state = room.get("/status")["state"]
+    if state in ("starting", "loading", "proving"):
+        return f"the node is {state}"
+    if (ready or replicas) and not hive["status"].startswith("healthy"):
+        return str(hive["status"])
+    if hive["min_replicas"] < replicas:
+        return f"{hive['min_replicas']} of {replicas} replicas"
+    return f"{hive['nodes']} of {nodes} nodes" if hive["nodes"] < nodes else ""

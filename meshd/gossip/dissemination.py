@@ -1,0 +1,324 @@
+"""The two sides of a push-pull, over our table: see `exchange.py` for the messages.
+
+Keeps no state of a particular exchange; remembers only that one found a difference (so the core makes the next one soon).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.directory import Member
+from meshd.errors import BadDatagram
+from meshd.gossip import messages
+from meshd.gossip.member import Rank, Record
+from meshd.gossip.membership import MemberTable
+from meshd.gossip.messages import (
+    PAYLOAD_BYTES,
+    Accusation,
+    DigestEntry,
+    ExchangeMessage,
+    ExchangeStep,
+    Kind,
+    SignedAdvert,
+    Verify,
+    pack_word,
+)
+from meshd.gossip.refutation import LocalAdvert
+from meshd.gossip.state import GossipState
+from meshd.vocabulary import Advert, Endpoint, NodeId
+
+
+class PushPull:
+    """Reads and answers. For the core to take: ``differed``, that an exchange found news, and ``elsewhere``, the addresses of a
+    run with our key that is or was on another device."""
+
+    def __init__(self, room: GossipState, owner: LocalAdvert, roster: MemberTable, verify: Verify) -> None:
+        self._room = room
+        self._owner = owner
+        self._roster = roster
+        self._verify = verify
+        self.differed = False
+        self.elsewhere: tuple[Endpoint, ...] = ()
+
+    def learn(self, word: SignedAdvert, now: float) -> Record | None:
+        """A statement, of somebody or in our own name. Raises BadDatagram."""
+        mine = self._room.statement
+        if mine is not None and word.statement == mine.encoded:
+            return None
+        record = self._roster.learn_untrusted(word, now)
+        if record is not None:
+            record.doubted = False
+            return record
+        said, body, signature = messages.read_untrusted(word.statement)
+        if said.node_id != self._room.node_id:
+            return None
+        elsewhere = self._elsewhere_untrusted(word, said)
+        newer = mine is not None and said.version >= mine.version
+        if (newer or elsewhere) and self._verify(said.node_id, body, signature):
+            self.elsewhere = elsewhere
+            if newer:
+                self._owner.outrank(said.epoch, said.incarnation, now)
+        return None
+
+    def _elsewhere_untrusted(self, word: SignedAdvert, said: messages.Statement) -> tuple[Endpoint, ...]:
+        """Where another run with our key says it is, if that is another place. () without its advert."""
+        if word.advert is None or messages.short_hash(word.advert) != said.advert_hash:
+            return ()
+        try:
+            advert = messages.advert_untrusted(word.advert, said.node_id, said.epoch, said.incarnation)
+        except BadDatagram:
+            return ()
+        return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._owner.advert.addresses)
+
+    # --- the side that calls
+
+    def begin(self) -> bytes:
+        return messages.encode_exchange(
+            ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint())
+        )
+
+    def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
+        """What to say next; None when it is over."""
+        message = messages.exchange_untrusted(data, peer)
+        self._take(message, now)
+        if message.step is not ExchangeStep.ENTRIES:
+            return None
+        self.differed = True
+        theirs = {entry.node_id: entry.version for entry in message.entries}
+        for record in (r for r in self._room.records.values() if r.node_id in theirs):
+            record.doubted = False
+        ours = dict(self._versions())
+        news = [n for n, v in ours.items() if v > theirs.get(n, (-1, -1))]
+        wants = [n for n, v in theirs.items() if v > self._version(n) and n != self._room.node_id]
+        return messages.encode_exchange(
+            ExchangeMessage(ExchangeStep.NEWS, self._words(news), accusations=self._suspicions(), wants=tuple(wants))
+        )
+
+    # --- the side that answers
+
+    def serve_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes:
+        message = messages.exchange_untrusted(data, peer)
+        self._take(message, now)
+        if message.step is ExchangeStep.NEWS:
+            return messages.encode_exchange(ExchangeMessage(ExchangeStep.NEWS, self._words(message.wants)))
+        if message.step is not ExchangeStep.SUM:
+            raise BadDatagram(f"a push-pull does not begin with {message.step.name}")
+        if message.fingerprint == self._fingerprint():
+            return messages.encode_exchange(ExchangeMessage(ExchangeStep.SAME))
+        entries = tuple(DigestEntry(node, version) for node, version in self._versions())
+        return messages.encode_exchange(
+            ExchangeMessage(ExchangeStep.ENTRIES, (self._own_word(),), entries=entries, accusations=self._suspicions())
+        )
+
+    # --- what we have
+
+    def _take(self, message: ExchangeMessage, now: float) -> None:
+        for word in message.words:
+            with contextlib.suppress(BadDatagram):  # one bad word, counted by the roster, must not stop the others
+                self.learn(word, now)
+        for accusation in message.accusations:
+            if accusation.subject == self._room.node_id:
+                if accusation.incarnation >= self._owner.advert.incarnation and not self._owner.left:
+                    self._owner.refute(accusation.incarnation, accusation.accuser, now)
+            else:
+                self._roster.heard_accusation(accusation, now)
+
+    def _own_word(self) -> SignedAdvert:
+        assert self._room.statement is not None  # noqa: S101 - a core has one from the start
+        return SignedAdvert(self._room.statement.encoded, self._room.blob)
+
+    def _fingerprint(self) -> bytes:
+        """Equal where two nodes have the same statements of the same live members."""
+        assert self._room.statement is not None  # noqa: S101 - as above
+        total = int.from_bytes(self._room.statement.digest, "big")
+        for record in self._room.records.values():
+            if record.live and record.belief.statement is not None and not (record.wants_advert or record.doubted):
+                total ^= int.from_bytes(record.belief.statement.digest, "big")
+        return total.to_bytes(messages.HASH_BYTES, "big")
+
+    def _versions(self) -> list[tuple[NodeId, tuple[int, int]]]:
+        """Whose statements we can give: the living, ourselves, and those who left; nobody that we doubt ourselves."""
+        known = [
+            (r.node_id, r.belief.statement.version)
+            for r in self._room.records.values()
+            if r.belief.statement is not None and r.belief.rank is not Rank.DEAD
+            if not (r.wants_advert or r.doubted)
+        ]
+        advert = self._owner.advert
+        return [(self._room.node_id, (advert.epoch, advert.incarnation)), *known]
+
+    def _version(self, node_id: NodeId) -> tuple[int, int]:
+        record = self._room.records.get(node_id)
+        if record is None or record.belief.statement is None:
+            return (-1, -1)
+        return (record.belief.statement.epoch, record.belief.statement.incarnation - record.wants_advert)
+
+    def _words(self, wanted: list[NodeId] | tuple[NodeId, ...]) -> tuple[SignedAdvert, ...]:
+        words: list[SignedAdvert] = []
+        for node_id in wanted:
+            record = self._room.records.get(node_id)
+            if node_id == self._room.node_id:
+                words.append(self._own_word())
+            elif record is not None and record.belief.statement is not None:
+                words.append(
+                    SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob)
+                )
+        return tuple(words)
+
+    def _suspicions(self) -> tuple[Accusation, ...]:
+        return tuple(
+            Accusation(r.node_id, r.belief.epoch, r.belief.incarnation, self._room.node_id)
+            for r in self._room.records.values()
+            if r.belief.rank is Rank.SUSPECT
+        )
+
+
+# --- asking for adverts -----------------------------------------------------------------------------------------------
+# Statements and adverts on request, and those who are not members yet: strangers.
+#
+# A digest we do not know is asked for (PULL) and answered (NEWS), some datagrams a request at most. Of a stranger nothing is
+# kept but where it is and when it was heard; one that speaks a version too far away to be read is shown as such and not
+# answered. Bounded: `STRANGERS` are remembered, the latest.
+
+STRANGERS: Final = 256
+STRANGER_S: Final = 30.0  # silent for that long, one that cannot be read is gone
+_AGAIN_PERIODS: Final = 0.25  # a question is not repeated sooner
+_DATAGRAMS: Final = 8
+
+
+@dataclass(slots=True)
+class _Stranger:
+    source: Endpoint
+    heard_at: float
+    asked_at: float = -1e9
+    wire: int | None = None  # only if too far away
+
+
+class AdvertRequests:
+    """Asks, answers, and remembers whom it had to ask."""
+
+    def __init__(self, room: GossipState) -> None:
+        self._room = room
+        self._strangers: OrderedDict[NodeId, _Stranger] = OrderedDict()
+        self._again_s = _AGAIN_PERIODS * room.settings.period_s
+
+    def ask(self, record: Record, source: Endpoint, now: float) -> None:
+        """For the newest statement and advert of a member, from whoever seems to have them."""
+        if now >= record.asked_at + self._again_s:
+            record.asked_at = now
+            self._room.send(Kind.PULL, source, now, wants=[record.node_id])
+
+    def ask_stranger(self, sender: NodeId, source: Endpoint, now: float) -> None:
+        """Who are you? With who we are."""
+        stranger = self._stranger(sender, source, now)
+        if now >= stranger.asked_at + self._again_s:
+            stranger.asked_at = now
+            self._room.send(Kind.PULL, source, now, wants=[sender], first=[self._room.own_word(advert=True)])
+
+    def give(self, wants: Iterable[NodeId], source: Endpoint, now: float) -> None:
+        """Statements and adverts, as many a datagram as fit."""
+        page: list[bytes] = []
+        pages = 0
+        for packed in [p for p in (self._packed_word(node) for node in wants) if p is not None]:
+            if page and sum(map(len, page)) + len(packed) > PAYLOAD_BYTES - 64:
+                self._room.send(Kind.NEWS, source, now, first=page, riders=False)
+                page, pages = [], pages + 1
+                if pages >= _DATAGRAMS:
+                    return
+            page.append(packed)
+        if page:
+            self._room.send(Kind.NEWS, source, now, first=page, riders=False)
+
+    def foreign(self, version: int, sender: NodeId, source: Endpoint, now: float) -> None:
+        """A datagram of a version that cannot be read."""
+        record = self._room.records.get(sender)
+        if record is not None:
+            record.wire_seen = version
+            record.last_heard_at = now
+        else:
+            self._stranger(sender, source, now).wire = version
+
+    def met(self, node_id: NodeId) -> None:
+        """It is a member now."""
+        self._strangers.pop(node_id, None)
+
+    def silent_foreigners(self, now: float) -> list[Record]:
+        """Members that cannot be read any more, so are not probed, and have not been heard for long."""
+        return [
+            r
+            for r in self._room.records.values()
+            if r.live and r.wire_seen is not None and (r.last_heard_at or 0.0) < now - STRANGER_S
+        ]
+
+    def incompatible(self, now: float, via: Callable[[Endpoint], str]) -> list[Member]:
+        """Nodes heard lately that cannot be read; all that is known is that they are there."""
+        return [
+            Member(
+                advert=Advert(node_id, node_id[:8], 0, 0, (s.source,), wire=s.wire),
+                incompatible=f"speaks wire version {s.wire}, this node {messages.WIRE}",
+                last_heard_s=max(0.0, now - s.heard_at),
+                via=via(s.source),
+                source=s.source,
+            )
+            for node_id, s in self._strangers.items()
+            if s.wire is not None and now - s.heard_at < STRANGER_S
+        ]
+
+    def _stranger(self, sender: NodeId, source: Endpoint, now: float) -> _Stranger:
+        stranger = self._strangers.setdefault(sender, _Stranger(source, now))
+        stranger.source, stranger.heard_at = source, now
+        self._strangers.move_to_end(sender)
+        while len(self._strangers) > STRANGERS:
+            self._strangers.popitem(last=False)
+        return stranger
+
+    def _packed_word(self, node_id: NodeId) -> bytes | None:
+        if node_id == self._room.node_id:
+            return self._room.own_word(advert=True)
+        record = self._room.records.get(node_id)
+        if record is None or record.belief.statement is None:
+            return None
+        return pack_word(SignedAdvert(record.belief.statement.encoded, None if record.wants_advert else record.blob))
+
+
+# --- spreading rumours ------------------------------------------------------------------------------------------------
+# Rounds of rumours: while there is news, a few members at random hear some of it every tenth of a period.
+#
+# Timer key ``("spread", None)`` is its own. Without anybody to tell it waits a period, and does not spin.
+
+_FIRST_SHARE: Final = 0.2  # of a round's length: what happens together is told together
+
+
+class Spreader:
+    """Sends what `Rumours` has."""
+
+    def __init__(self, room: GossipState) -> None:
+        self._room = room
+        self._audience_at = 0.0
+
+    def arm(self, now: float) -> None:
+        """There may be news."""
+        if len(self._room.rumours) and now >= self._audience_at:
+            self._room.timers.set_earlier(("spread", None), now + self._room.settings.spread_s * _FIRST_SHARE)
+
+    def timer(self, now: float) -> None:
+        audience = self._room.some(self._room.settings.fanout)
+        if not audience:
+            self._audience_at = now + self._room.settings.period_s
+            self._room.timers.set(("spread", None), self._audience_at)
+            return
+        for record in audience:
+            if len(self._room.rumours):
+                self._room.send(Kind.NEWS, record.endpoints()[0], now)
+        if len(self._room.rumours):
+            self._room.timers.set(("spread", None), now + self._room.settings.spread_s)
+
+    def everybody(self, word: bytes, now: float) -> None:
+        """Tell all members something directly."""
+        for record in self._room.talkable():
+            for endpoint in record.endpoints()[:2]:
+                self._room.send(Kind.NEWS, endpoint, now, first=[word], riders=False)

@@ -1,0 +1,175 @@
+"""Accusations between two: telling somebody what it stands accused of, answering what we do, and two devices with one key.
+
+An accusation that its subject never hears can only end in a wrong verdict, so whoever believes one tells the accused whenever
+it hears from it (at most four times a period), and the accused answers to where that came from at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from meshd.gossip import messages
+from meshd.gossip.member import Rank, Record, can_have_said
+from meshd.gossip.messages import Accusation, Kind, Sign, pack_accusation, short_hash
+from meshd.gossip.state import Changed, Event, Exchange, GossipState
+from meshd.vocabulary import Advert, Endpoint
+
+# --- this node's advert -----------------------------------------------------------------------------------------------
+# What this node says of itself: its advert, its statement, and who may raise its incarnation (only this).
+#
+# Every change is a new incarnation and so a new signed statement. Progress of loading is told at most every ``progress_s``: it
+# renews a claim and would otherwise be a rumour a second.
+
+
+class LocalAdvert:
+    """Keeps ``room.statement`` and ``room.blob``. Timer key ``("advert", None)`` is its own."""
+
+    def __init__(self, room: GossipState, advert: Advert, sign: Sign, now: float) -> None:
+        self._room = room
+        self._sign = sign
+        self._told_at = now
+        self._pending: Advert | None = None
+        self.advert = advert
+        self.left = False
+        self._state(now)
+
+    def change(self, advert: Advert, now: float) -> bool:
+        """Take a new advert (its epoch and incarnation are ours to say). True if it was told now."""
+        advert = replace(advert, epoch=self.advert.epoch, incarnation=self.advert.incarnation)
+        if advert == self.advert:
+            self._pending = None
+            return False
+        if _but_for_progress(advert) == _but_for_progress(self.advert):
+            self._pending = advert
+            self._room.timers.set_earlier(("advert", None), max(now, self._told_at + self._room.settings.progress_s))
+            return False
+        self._take(advert, now)
+        return True
+
+    def timer(self, now: float) -> None:
+        if self._pending is not None:
+            self._take(self._pending, now)
+
+    def refute(self, incarnation: int, accuser: str, now: float) -> None:
+        """Answer an accusation of ``incarnation``, unless nobody believes it."""
+        if not can_have_said(incarnation, self.advert.incarnation):
+            return
+        self._raise(max(incarnation, self.advert.incarnation) + 1, now)
+        self._room.awareness.change(1)
+        self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": accuser}))
+
+    def outrank(self, epoch: int, incarnation: int, now: float) -> None:
+        """Another run spoke in our name: a cloned disk, or this one before it was restored. Ours becomes the newer word."""
+        self.advert = replace(self.advert, epoch=epoch)
+        self._raise(incarnation + 1, now)
+
+    def leave(self, now: float) -> None:
+        """The last word of this run."""
+        if not self.left:
+            self.left = True
+            self._raise(self.advert.incarnation + 1, now)
+
+    def _take(self, advert: Advert, now: float) -> None:
+        newest = self.advert.incarnation  # a refutation may have raised it while ``advert`` waited
+        self.advert, self._pending = advert, None
+        self._raise(newest + 1, now)
+        self._room.effects.append(Changed())
+
+    def _raise(self, incarnation: int, now: float) -> None:
+        self.advert = replace(self.advert, incarnation=incarnation)
+        self._state(now)
+
+    def _state(self, now: float) -> None:
+        room, advert = self._room, self.advert
+        blob = messages.encode_advert(advert)
+        news = blob != room.blob
+        room.blob = blob
+        room.statement = messages.make(
+            advert.node_id, advert.epoch, advert.incarnation, short_hash(blob), left=self.left, sign=self._sign
+        )
+        self._told_at = now
+        room.rumours.add(advert.node_id, "word", room.own_word(advert=news))
+
+
+def _but_for_progress(advert: Advert) -> Advert:
+    if advert.loading is None:
+        return advert
+    return replace(advert, loading=replace(advert.loading, progress=0.0))
+
+
+# --- refutation -------------------------------------------------------------------------------------------------------
+
+_AGAIN_PERIODS: Final = 0.25
+_CONFLICT_AGAIN_S: Final = 60.0
+
+
+class Refutation:
+    """Speaks to the accused, and for ourselves."""
+
+    def __init__(self, room: GossipState, owner: LocalAdvert) -> None:
+        self._room = room
+        self._owner = owner
+        self._conflict_at = self._knocked_at = -1e9
+
+    def tell(self, record: Record, now: float) -> None:
+        """Let it know what it stands accused of, if it does."""
+        b, settings = record.belief, self._room.settings
+        if (
+            not settings.tell_accused
+            or b.rank not in (Rank.SUSPECT, Rank.DEAD)
+            or now < record.told_at + _AGAIN_PERIODS * settings.period_s
+        ):
+            return
+        record.told_at = now
+        dead = b.rank is Rank.DEAD
+        accusation = Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
+        for endpoint in record.endpoints()[:2]:
+            self._room.send(Kind.NEWS, endpoint, now, first=[pack_accusation(accusation)], riders=False)
+
+    def answer(self, accusation: Accusation, source: Endpoint, now: float) -> None:
+        """We are accused; whoever told us hears our newest word."""
+        if self._owner.left:
+            return
+        mine = self._owner.advert
+        if accusation.epoch > mine.epoch:
+            # Another run with our key is believed in there. Its word says where it is, and ours can then replace it.
+            self._room.send(Kind.PULL, source, now, wants=[mine.node_id])
+            return
+        if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:
+            self._owner.refute(accusation.incarnation, accusation.accuser, now)
+        self._room.send(Kind.NEWS, source, now, first=[self._room.own_word(advert=False)], riders=False)
+
+    def cloned(self, source: Endpoint, now: float) -> None:
+        """Another device runs with our key, at ``source``: logged once a minute. What comes from our own address was sent by our
+        former run, and has come late."""
+        mine = self._owner.advert
+        if source in mine.addresses:
+            return
+        self.knock((source,), now)
+        if now >= self._conflict_at + _CONFLICT_AGAIN_S:
+            self._conflict_at = now
+            self._log(mine, [*mine.addresses[:1], source])
+
+    def knock(self, endpoints: Sequence[Endpoint], now: float) -> None:
+        """Make a link to where another device with our key may be. Over the link the two settle who keeps it."""
+        if endpoints and now >= self._knocked_at + self._room.settings.period_s:
+            self._knocked_at = now
+            self._room.effects.append(Exchange(None, (endpoints[0],)))
+
+    def doubled(self, record: Record, source: Endpoint, now: float) -> None:
+        """Another device runs with a member's key: logged once a minute, if the two do not settle it within a period."""
+        if record.advert is None or source in record.endpoints():
+            return
+        if now > record.conflict_due + _CONFLICT_AGAIN_S:
+            record.conflict_due = now + self._room.settings.period_s
+        elif now >= record.conflict_due:
+            record.conflict_due = now + _CONFLICT_AGAIN_S
+            self._log(record.advert, [*record.endpoints()[:1], source])
+
+    def _log(self, advert: Advert, where: Sequence[Endpoint]) -> None:
+        addresses = [str(endpoint) for endpoint in where]
+        text = f"two devices run with this identity, at {' and '.join(addresses)}: a cloned disk"
+        fields = {"level": "warning", "text": text, "addresses": addresses}
+        self._room.effects.append(Event("conflict", advert.node_id, advert.name, fields))

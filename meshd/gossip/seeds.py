@@ -1,0 +1,191 @@
+"""Finding others: candidates that did not answer yet, and the dead, who may be back. Oftener while we are alone.
+
+Timer key ``("reconnect", None)`` is its own.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+from typing import Final
+
+from meshd.directory import Member
+from meshd.gossip.member import Rank
+from meshd.gossip.messages import Kind
+from meshd.gossip.refutation import Refutation
+from meshd.gossip.state import Exchange, GossipState
+from meshd.identity.state_folder import write_whole
+from meshd.vocabulary import Endpoint, NodeId, NodeStatus
+
+# --- addresses to try -------------------------------------------------------------------------------------------------
+# Addresses worth trying: from ``--join``, remembered peers, mDNS. They are hints; whoever answers is the member.
+#
+# Bounded; an address that turned out to be our own, or is a live member's already, is not tried; it need not be one that the
+# member tells of itself. Which are our own is found out anew when our addresses change: what was ours may be a peer's now.
+
+MAX_CANDIDATES: Final = 256
+
+
+class Seeds:
+    """Endpoint -> how it came to us; the first way wins, ``join`` over all."""
+
+    def __init__(self) -> None:
+        self._via: dict[Endpoint, str] = {}
+        self._own: set[Endpoint] = set()
+        self._owner: dict[Endpoint, NodeId] = {}  # of those in ``_via`` where somebody answered
+
+    def add(self, endpoints: Iterable[Endpoint], via: str) -> list[Endpoint]:
+        """Those that are new and worth a try."""
+        new = [e for e in dict.fromkeys(endpoints) if e not in self._via]
+        for endpoint in new:
+            if len(self._via) >= MAX_CANDIDATES and not self._make_room():
+                break
+            self._via[endpoint] = via
+        return [e for e in new if e in self._via and e not in self._own]
+
+    def remove(self, endpoints: Iterable[Endpoint], via: str) -> None:
+        """They went away again, where they came from."""
+        for endpoint in endpoints:
+            if self._via.get(endpoint) == via:
+                self._forget(endpoint)
+
+    def answered(self, endpoint: Endpoint, node_id: NodeId) -> None:
+        """That node lives there."""
+        if endpoint in self._via:
+            self._owner[endpoint] = node_id
+
+    def ours(self, endpoint: Endpoint) -> None:
+        """That was ourselves."""
+        if len(self._own) < MAX_CANDIDATES:
+            self._own.add(endpoint)
+
+    def moved(self) -> None:
+        """Our addresses changed."""
+        self._own.clear()
+
+    def via(self, endpoints: Iterable[Endpoint]) -> str | None:
+        """How a member at these addresses was first heard of, if we had looked for it."""
+        return next((self._via[e] for e in endpoints if e in self._via), None)
+
+    def unmet(self, met: Collection[Endpoint], lives: Callable[[NodeId], bool]) -> list[Endpoint]:
+        """Those that no live member answers at."""
+        answering = {e for e, owner in self._owner.items() if lives(owner)}
+        return [e for e in self._via if e not in met and e not in self._own and e not in answering]
+
+    def _make_room(self) -> bool:
+        """Drop the oldest that nobody asked for by name."""
+        for endpoint, via in self._via.items():
+            if via not in ("join", "next"):
+                self._forget(endpoint)
+                return True
+        return False
+
+    def _forget(self, endpoint: Endpoint) -> None:
+        del self._via[endpoint]
+        self._owner.pop(endpoint, None)
+
+
+# --- the dialer -------------------------------------------------------------------------------------------------------
+
+_DIALS: Final = 2  # links dialled for candidates at once; datagrams go to all of them
+_GREETINGS: Final = 8  # candidates tried a turn
+_DIAL_SHARE: Final = 0.25  # how often a turn also dials one, where datagrams may not pass
+
+
+class SeedDialer:
+    """Greets addresses; whoever lives there answers."""
+
+    def __init__(self, room: GossipState, defence: Refutation) -> None:
+        self._room = room
+        self._defence = defence
+        self.candidates = Seeds()
+
+    def start(self, now: float) -> None:
+        self._room.timers.set(("reconnect", None), now + self._room.settings.reconnect_s * self._room.rng.random())
+
+    def join(self, endpoints: Iterable[Endpoint], via: str, now: float) -> None:
+        """Try what is new of these, unless a live member is known to be there."""
+        met = self._met()
+        new = [e for e in self.candidates.add(endpoints, via) if e not in met]
+        for endpoint in new:
+            self._greet(endpoint, now)
+        for endpoint in new[:_DIALS]:
+            self._room.effects.append(Exchange(None, (endpoint,)))
+        if new and not self._room.live_peers:
+            self._room.timers.set_earlier(("reconnect", None), now + self._room.settings.period_s)
+
+    def timer(self, now: float) -> None:
+        """One of the dead, and some of the candidates nobody answers at."""
+        alone = self._room.live_peers == 0
+        settings = self._room.settings
+        self._room.timers.set(("reconnect", None), now + (settings.period_s if alone else settings.reconnect_s))
+        self._try_dead(now)
+        unmet = self.candidates.unmet(self._met(), self._lives)
+        for endpoint in self._room.rng.sample(unmet, min(_GREETINGS, len(unmet))):
+            self._greet(endpoint, now)
+        if unmet and (alone or self._room.rng.random() < _DIAL_SHARE):
+            self._room.effects.append(Exchange(None, (self._room.rng.choice(unmet),)))
+
+    def _lives(self, node_id: NodeId) -> bool:
+        record = self._room.records.get(node_id)
+        return record is not None and record.live
+
+    def _met(self) -> set[Endpoint]:
+        return {e for r in self._room.records.values() if r.live for e in r.endpoints()}
+
+    def _try_dead(self, now: float) -> None:
+        dead = [r for r in self._room.records.values() if r.belief.rank is Rank.DEAD]
+        if not dead:
+            return
+        record = self._room.rng.choice(dead)
+        for endpoint in record.endpoints()[:3]:
+            self._greet(endpoint, now)
+        self._defence.tell(record, now)
+        if self._room.rng.random() < 0.5:
+            self._room.effects.append(Exchange(record.node_id, tuple(record.endpoints())))
+
+    def _greet(self, endpoint: Endpoint, now: float) -> None:
+        """A ping to an address whose owner we may not know, with everything about us."""
+        self._room.send(Kind.PING, endpoint, now, first=[self._room.own_word(advert=True)], riders=False)
+
+
+# --- remembered peers -------------------------------------------------------------------------------------------------
+# Addresses of live peers, remembered over a restart, so that a room finds itself again without mDNS and ``--join``.
+#
+# A short JSON list, written whole; a damaged one is as good as none. Hints only, like every other candidate.
+
+MAX_PEERS: Final = 64
+_MAX_BYTES: Final = 64 << 10
+
+_log = logging.getLogger(__name__)
+
+
+def read_peers(path: Path) -> list[Endpoint]:
+    """What was remembered; empty where there is nothing usable."""
+    try:
+        if path.stat().st_size > _MAX_BYTES:
+            return []
+        entries = json.loads(path.read_text(encoding="utf-8"))
+        return [Endpoint.parse(entry) for entry in entries[:MAX_PEERS] if isinstance(entry, str)]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, TypeError) as error:
+        _log.warning("%s cannot be read (%s): starting without remembered peers", path, error)
+        return []
+
+
+def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
+    """One address of each live peer, the one that works."""
+    live = (NodeStatus.ALIVE, NodeStatus.DRAINING, NodeStatus.SUSPECT)
+    best = [(m.source, *m.advert.addresses) for m in members if m.via != "self" and m.state in live]
+    return sorted({e for e in (next((a for a in known if a), None) for known in best) if e is not None})[:MAX_PEERS]
+
+
+def write_peers(path: Path, endpoints: Iterable[Endpoint]) -> None:
+    """Replace what was remembered. A full disk costs the hint, not the node."""
+    try:
+        write_whole(path, json.dumps([str(e) for e in endpoints]).encode())
+    except OSError as error:
+        _log.warning("%s cannot be written: %s", path, error)

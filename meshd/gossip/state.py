@@ -1,0 +1,482 @@
+"""What the parts of a core share: the members, the timers, the news, and the one place where payloads are put together.
+
+Owns composition: which rumours and whose health ride on a datagram that leaves anyway. Invariant: no payload is larger than
+`PAYLOAD_BYTES`, whatever there is to tell; what does not fit waits for the next one.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, Final, Generic, TypeVar
+
+from meshd.gossip import messages
+from meshd.gossip.member import Rank, Record
+from meshd.gossip.messages import PAYLOAD_BYTES, Kind, SignedAdvert, Statement
+from meshd.gossip.settings import GossipSettings
+from meshd.vocabulary import Endpoint, Health, NodeId
+
+# --- effects ----------------------------------------------------------------------------------------------------------
+# What a core asks its shell to do. Plain data; the core never waits for any of it.
+
+
+@dataclass(frozen=True, slots=True)
+class SendDatagram:
+    """Seal ``payload`` and send it to ``to``; a failure to send is the network's loss, not an error."""
+
+    to: Endpoint
+    payload: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """Ask ``node`` over TCP whether it lives; report with ``core.checked``."""
+
+    node: NodeId
+    endpoints: tuple[Endpoint, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """Push-pull with ``node``, or with whoever owns one of ``endpoints``; drive it with ``core.exchange_*``."""
+
+    node: NodeId | None
+    endpoints: tuple[Endpoint, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Changed:
+    """Who is there, in what state, or with what advert changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """A line for the event log: join, failed, left, suspect, refute, conflict, pause."""
+
+    name: str
+    node: NodeId
+    label: str
+    fields: Mapping[str, Any] = field(default_factory=dict)
+
+
+Effect = SendDatagram | Check | Exchange | Changed | Event
+
+
+# --- timers -----------------------------------------------------------------------------------------------------------
+# Named deadlines of a pure core: set, cancel, take what is due.
+#
+# A deadline is stored and compared as it was set (``now >= when``); nothing is ever recomputed from a start and a length, so
+# taking what is due at ``deadline()`` always takes something. Times are ``now`` seconds of whoever owns the clock.
+
+K = TypeVar("K", bound=Hashable)
+
+
+class Timers(Generic[K]):
+    """At most one deadline a key. Cancelled and replaced entries leave the heap lazily."""
+
+    def __init__(self) -> None:
+        self._when: dict[K, float] = {}
+        self._heap: list[tuple[float, int, K]] = []
+        self._order = 0  # ties fire in the order they were set
+
+    def set(self, key: K, when: float) -> None:
+        """Fire ``key`` at ``when`` instead of any earlier choice."""
+        self._when[key] = when
+        self._order += 1
+        heapq.heappush(self._heap, (when, self._order, key))
+
+    def set_earlier(self, key: K, when: float) -> None:
+        """Fire ``key`` at ``when`` unless it fires sooner anyway."""
+        if when < self._when.get(key, math.inf):
+            self.set(key, when)
+
+    def cancel(self, key: K) -> None:
+        self._when.pop(key, None)
+
+    def when(self, key: K) -> float | None:
+        return self._when.get(key)
+
+    def deadline(self) -> float:
+        """The earliest deadline, ``inf`` without one."""
+        heap = self._heap
+        while heap and self._when.get(heap[0][2]) != heap[0][0]:
+            heapq.heappop(heap)
+        return heap[0][0] if heap else math.inf
+
+    def due(self, now: float) -> Iterator[K]:
+        """Take keys whose time has come, earliest first, including those set meanwhile to a time already past."""
+        while self.deadline() <= now:
+            key = heapq.heappop(self._heap)[2]
+            del self._when[key]
+            yield key
+
+
+# --- local health -----------------------------------------------------------------------------------------------------
+# Lifeguard's local health: how much we distrust our own probes, 0 (healthy) upwards.
+
+
+class LocalHealth:
+    """A score in ``[0, most]``; probes take ``1 + score`` times as long to fail."""
+
+    def __init__(self, most: int, *, enabled: bool) -> None:
+        self._most = most if enabled else 0
+        self.score = 0
+
+    def change(self, by: int) -> None:
+        self.score = max(0, min(self._most, self.score + by))
+
+
+# --- the rumour queue -------------------------------------------------------------------------------------------------
+# News waiting to be told: each rumour is sent a bounded number of times, the least told first.
+#
+# A rumour has a subject and a label; a newer one with the same pair replaces the older. Holds packed bytes, knows no meaning.
+
+Key = tuple[NodeId, str]
+
+# When half a room is suspect thousands of rumours wait, almost all of one size: what is left of a datagram is not worth a look
+# at each of them.
+_MISFITS: Final = 32
+
+
+class Rumours:
+    """A queue in tiers by how often a rumour was sent; newest first within a tier."""
+
+    def __init__(self) -> None:
+        self._tiers: list[dict[Key, bytes]] = []
+        self._tier_of: dict[Key, int] = {}
+        self._labels: dict[NodeId, set[str]] = {}
+
+    def __len__(self) -> int:
+        return len(self._tier_of)
+
+    def add(self, subject: NodeId, label: str, packed: bytes) -> None:
+        """Start telling; replaces what was told of the same subject under the same label."""
+        self._remove((subject, label))
+        self._place((subject, label), packed, 0)
+
+    def drop(self, subject: NodeId, label: str | None = None) -> None:
+        """Stop telling what is no longer so."""
+        for each in [label] if label is not None else sorted(self._labels.get(subject, ())):
+            self._remove((subject, each))
+
+    def drop_label(self, label: str) -> None:
+        """Stop telling everything under one label."""
+        for key in [key for key in self._tier_of if key[1] == label]:
+            self._remove(key)
+
+    def take(self, room_bytes: int, limit: int, most: int = 32) -> list[bytes]:
+        """Up to ``most`` rumours that fit, each counted as sent once and retired after ``limit`` sends."""
+        chosen: list[tuple[Key, bytes, int]] = []
+        misfits = 0
+        for key, packed, tier in self._least_told():
+            if len(packed) <= room_bytes:
+                chosen.append((key, packed, tier))
+                room_bytes -= len(packed)
+            else:
+                misfits += 1
+            if len(chosen) >= most or misfits >= _MISFITS:
+                break
+        for key, packed, tier in chosen:
+            self._remove(key)
+            if tier + 1 < limit:
+                self._place(key, packed, tier + 1)
+        return [packed for _, packed, _ in chosen]
+
+    def _least_told(self) -> Iterator[tuple[Key, bytes, int]]:
+        for tier, rumours in enumerate(self._tiers):
+            for key in reversed(rumours):
+                yield key, rumours[key], tier
+
+    def _place(self, key: Key, packed: bytes, tier: int) -> None:
+        while len(self._tiers) <= tier:
+            self._tiers.append({})
+        self._tiers[tier][key] = packed
+        self._tier_of[key] = tier
+        self._labels.setdefault(key[0], set()).add(key[1])
+
+    def _remove(self, key: Key) -> None:
+        tier = self._tier_of.pop(key, None)
+        if tier is None:
+            return
+        del self._tiers[tier][key]
+        labels = self._labels[key[0]]
+        labels.discard(key[1])
+        if not labels:
+            del self._labels[key[0]]
+
+
+# --- replay guard -----------------------------------------------------------------------------------------------------
+# Are they gone, or are we? Holds back verdicts while the fault may be ours.
+#
+# Two cases: nothing at all is heard though several peers should be talking (our radio is down), and our own loop did not run
+# (suspended, frozen, starved). In a room of two the first cannot be told from the other's death, so it needs two live peers; it
+# ends by itself after ``isolation_max_s``, for then it is the others who are gone.
+
+
+class Guard:
+    """Remembers when anybody was heard and when our loop ran."""
+
+    def __init__(self, settings: GossipSettings, now: float) -> None:
+        self._settings = settings
+        self._heard_at = now
+        self._expected = now
+
+    def heard(self, now: float, live_peers: int) -> float:
+        """Anybody was heard. Returns for how long nothing had been, if that was isolation; else 0."""
+        silent_s = now - self._heard_at
+        self._heard_at = now
+        return silent_s if self._suspicious(silent_s, live_peers) else 0.0
+
+    def isolated_until(self, now: float, live_peers: int) -> float | None:
+        """While verdicts are held back: until when at most."""
+        if not self._suspicious(now - self._heard_at, live_peers):
+            return None
+        until = self._heard_at + self._settings.isolation_s + self._settings.isolation_max_s
+        return until if now < until else None
+
+    def entered(self, now: float) -> float:
+        """Our loop runs. Returns by how long it is too late, if that is a pause; else 0."""
+        late_s = now - self._expected
+        if not self._settings.isolation_guard or late_s < self._settings.pause_s:
+            return 0.0
+        self._heard_at = max(self._heard_at, now - self._settings.isolation_s / 2)
+        return late_s
+
+    def expects(self, when: float) -> None:
+        """Our loop will run again at ``when`` at the latest."""
+        self._expected = when
+
+    def _suspicious(self, silent_s: float, live_peers: int) -> bool:
+        s = self._settings
+        return s.isolation_guard and live_peers >= 2 and silent_s >= s.isolation_s
+
+
+# --- the probe ring ---------------------------------------------------------------------------------------------------
+# Whose turn it is to probe whom: live members in the order of their ids, and a round number kept in step by gossip.
+#
+# In round k the member at place p probes the one at place p + 1 + k mod (N - 1). Where all have the same members and the same
+# round, everybody is probed once a round and never by the same member within N - 1 rounds. Where they differ, the choice is as
+# good as random, and every member still probes every other within N - 1 of its own rounds.
+#
+# A round number wraps at 2**16 and is compared like a TCP sequence number, so no datagram can push it out of reach. A node's
+# turn takes the greater of its own next number and the greatest heard; heard numbers are not counted on from, or two nodes out
+# of phase would drive each other ever faster.
+
+ROUNDS: Final = 1 << 16
+
+
+class Ring:
+    """Knows ids and a number; nothing of time or packets."""
+
+    def __init__(self, own: NodeId) -> None:
+        self._own = own
+        self._places = [own]
+        self._heard = 0
+        self.round = 0
+
+    @property
+    def others(self) -> int:
+        """How many there are beside us."""
+        return len(self._places) - 1
+
+    def add(self, node_id: NodeId) -> None:
+        place = bisect_left(self._places, node_id)
+        if place == len(self._places) or self._places[place] != node_id:
+            insort(self._places, node_id)
+
+    def remove(self, node_id: NodeId) -> None:
+        place = bisect_left(self._places, node_id)
+        if place < len(self._places) and self._places[place] == node_id:
+            del self._places[place]
+
+    def shuffled(self, rng: Random, count: int) -> list[NodeId]:
+        """Up to ``count`` of the others, at random."""
+        drawn = rng.sample(self._places, min(count + 1, len(self._places)))
+        return [node_id for node_id in drawn if node_id != self._own][:count]
+
+    def heard(self, round_: int) -> None:
+        """A ping said that its sender is in that round."""
+        if _later(round_, self._heard):
+            self._heard = round_ % ROUNDS
+
+    def next(self) -> NodeId | None:
+        """Begin our next round: whom to probe, None while we are alone."""
+        mine = (self.round + 1) % ROUNDS
+        self.round = self._heard if _later(self._heard, mine) else mine
+        if not _later(self._heard, self.round):
+            self._heard = self.round
+        others = self.others
+        if others == 0:
+            return None
+        place = bisect_left(self._places, self._own)
+        return self._places[(place + 1 + self.round % others) % (others + 1)]
+
+
+def _later(a: int, b: int) -> bool:
+    return 0 < (a - b) % ROUNDS < ROUNDS // 2
+
+
+# --- the state --------------------------------------------------------------------------------------------------------
+
+TimerKey = tuple[str, object]
+
+_HEAD_BYTES: Final = 48  # map head, version, kind, sequence, digest, subject, two array heads
+_HEALTH_BYTES: Final = 52  # the longest record
+
+
+class GossipState:
+    """Shared state of one core; every part holds a reference and none holds a copy."""
+
+    def __init__(self, node_id: NodeId, settings: GossipSettings, rng: Random, now: float) -> None:
+        self.node_id = node_id
+        self.settings = settings
+        self.rng = rng
+        self.records: dict[NodeId, Record] = {}  # everybody else
+        self.timers: Timers[TimerKey] = Timers()
+        self.rumours = Rumours()
+        self.ring = Ring(node_id)
+        self.guard = Guard(settings, now)
+        self.awareness = LocalHealth(settings.awareness_max, enabled=settings.lifeguard)
+        self.effects: list[Effect] = []
+        self.statement: Statement | None = None  # our own newest
+        self.blob = b""  # our own advert
+        self.unaccused = 0  # members believed alive, ourselves not counted
+        self._health: tuple[bytes, float] | None = None
+        self._fresh: OrderedDict[NodeId, None] = OrderedDict()  # whose health we know, freshest last
+        self._whose: dict[bytes, NodeId | None] = {}  # health prefixes; None where two members share one
+
+    # --- members
+
+    @property
+    def live_peers(self) -> int:
+        """Alive or suspect members, ourselves not counted."""
+        return self.ring.others
+
+    @property
+    def members(self) -> int:
+        """How many are in the room, ourselves included."""
+        return self.ring.others + 1
+
+    def admit(self, record: Record) -> None:
+        """A member we had not heard of."""
+        self.records[record.node_id] = record
+        self.ring.add(record.node_id)
+        prefix = messages.who(record.node_id)
+        self._whose[prefix] = None if prefix in self._whose else record.node_id
+
+    def forget(self, node_id: NodeId) -> None:
+        """A tombstone ran out."""
+        self.records.pop(node_id, None)
+        self._fresh.pop(node_id, None)
+        self._whose.pop(messages.who(node_id), None)
+        self.rumours.drop(node_id)
+
+    def talkable(self) -> list[Record]:
+        """Live members that understand us."""
+        return [r for r in self.records.values() if r.live and r.incompatible is None]
+
+    def some(self, count: int, *, but: NodeId | None = None, suspects: bool = True) -> list[Record]:
+        """Up to ``count`` talkable members at random, without looking at all of them."""
+        chosen: list[Record] = []
+        for node_id in self.ring.shuffled(self.rng, 2 * count + 6):
+            record = self.records[node_id]
+            unfit = node_id == but or record.incompatible is not None or not record.endpoints()
+            if not unfit and (suspects or record.belief.rank is Rank.ALIVE):
+                chosen.append(record)
+            if len(chosen) == count:
+                break
+        return chosen
+
+    # --- health
+
+    def set_health(self, health: Health, now: float) -> None:
+        self._health = (messages.body(health), now)
+
+    def own_health(self, now: float) -> bytes | None:
+        """Our record, packed."""
+        if self._health is None:
+            return None
+        return messages.head(self.node_id, now - self._health[1]) + self._health[0]
+
+    def jammed(self, who: bytes) -> bool:
+        """Whether that member is jammed, as far as we know."""
+        node_id = self._whose.get(who)
+        return node_id is not None and self.records[node_id].health.jammed
+
+    def heard_health(self, record: messages.HealthRecord, now: float) -> Record | None:
+        """Keep it if it is newer than what we have; the member it is of, if so."""
+        node_id = self._whose.get(record.who)
+        member = self.records.get(node_id) if node_id is not None else None
+        sampled_at = now - record.age_s
+        if member is None or record.age_s > self.settings.health_max_age_s:
+            return None
+        if member.health_at is not None and sampled_at <= member.health_at:
+            return None
+        member.health, member.health_at = record.health, sampled_at
+        member.health_body = messages.body(record.health)
+        self._fresh[member.node_id] = None
+        self._fresh.move_to_end(member.node_id)
+        return member
+
+    def _others_health(self, count: int, now: float, but: NodeId | None) -> list[bytes]:
+        chosen: list[bytes] = []
+        for node_id in reversed(self._fresh):
+            if len(chosen) >= count:
+                break
+            record = self.records[node_id]
+            if node_id == but or not record.live or record.health_at is None:
+                continue
+            if now - record.health_at <= self.settings.health_max_age_s:
+                chosen.append(messages.head(node_id, now - record.health_at) + record.health_body)
+        return chosen
+
+    # --- sending
+
+    def own_word(self, *, advert: bool) -> bytes:
+        """Our newest statement as a rumour."""
+        assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
+        return messages.pack_word(SignedAdvert(self.statement.encoded, self.blob if advert else None))
+
+    def send(
+        self,
+        kind: Kind,
+        to: Endpoint,
+        now: float,
+        *,
+        seq: int = 0,
+        first: Sequence[bytes] = (),
+        subject: NodeId | None = None,
+        wants: Sequence[NodeId] = (),
+        receiver: NodeId | None = None,
+        others: int = 0,
+        riders: bool = True,
+        round_: int | None = None,
+    ) -> None:
+        """One datagram: ``first`` certainly, then rumours, then our health and that of up to ``others`` as they fit."""
+        if self.statement is None:
+            return
+        room = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)
+        rumours = list(first)
+        if riders:
+            limit = self.settings.transmissions(self.members)
+            rumours += self.rumours.take(room - _HEALTH_BYTES, limit)
+            room -= sum(map(len, rumours[len(first) :]))
+        health: list[bytes] = []
+        if kind in (Kind.PING, Kind.ACK, Kind.BEAT) and (own := self.own_health(now)) is not None:
+            health = [own, *self._others_health(min(others, (room - _HEALTH_BYTES) // _HEALTH_BYTES), now, receiver)]
+        payload = messages.assemble(
+            kind,
+            seq=seq,
+            digest=self.statement.digest,
+            rumours=rumours,
+            health=health,
+            subject=subject,
+            wants=wants,
+            round_=round_,
+        )
+        self.effects.append(SendDatagram(to, payload))

@@ -1,0 +1,316 @@
+"""Who may be at the other end of a connection: TLS, the hello, the block list, the owner's objections.
+
+Invariants: nobody gets past without a proven (TLS) or at least claimed (plain) node id that is not barred, not our own, and the
+one expected; a dialler says nothing of itself before the other end has proved to be whom it dialled. Without a mesh key
+connections are plain: the caller keeps them on loopback or was told to. Deadlines are the caller's.
+"""
+
+from __future__ import annotations
+
+import ssl
+import tempfile
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from meshd.errors import BadFrame, LinkLost, MeshdError, StateError, WrongPeer
+from meshd.identity.certificates import authority_pem, leaf_pem, node_id_untrusted
+from meshd.identity.mesh_key import KeyRing
+from meshd.identity.node_key import NodeKey
+from meshd.links.interface import Message
+from meshd.links.multiplex import Arrived, Event, Multiplexer, StreamFailed, StreamOpened
+from meshd.links.transport import TlsTransport, http_refusal
+from meshd.vocabulary import Endpoint, NodeId, is_node_id
+
+# --- TLS --------------------------------------------------------------------------------------------------------------
+# Mutual TLS 1.3 between members, from the standard library.
+#
+# Owns the contexts and what a failed handshake means in words. A handshake proves membership (the certificate chains to an
+# authority of our ring) and identity (its key hashes to the node id); who may be that peer is the pool's business.
+#
+# Rotation: the leaf shown is signed under the ring's first key, certificates under any key of the ring are accepted. Contexts
+# are built once per ring; open links outlive a change of the ring, because dropping a key is about who may come in next.
+#
+# Session tickets are off: links stay open, and a resumed session would skip the certificates.
+
+
+class LinkTls:
+    """This node's two contexts under one ring."""
+
+    def __init__(self, key: NodeKey, ring: KeyRing) -> None:
+        """Raises StateError when there is no temporary folder: ssl reads keys from files only."""
+        authorities = "".join(authority_pem(mesh_key).decode() for mesh_key in ring.keys)
+        try:
+            with tempfile.TemporaryDirectory(prefix="meshd-") as folder:  # 0700
+                shown = Path(folder) / "leaf.pem"
+                shown.touch(mode=0o600)
+                shown.write_bytes(leaf_pem(key, ring.first) + key.pem())
+                self._server = _context(ssl.PROTOCOL_TLS_SERVER, shown, authorities)
+                self._client = _context(ssl.PROTOCOL_TLS_CLIENT, shown, authorities)
+        except ssl.SSLError:
+            raise
+        except OSError as error:
+            raise StateError(f"no temporary folder can be used ({error.strerror or error}); set TMPDIR") from error
+        self._server.num_tickets = 0
+
+    def wrap(self, stream: trio.SocketStream, *, dialler: bool) -> TlsTransport:
+        """The stream under TLS, not yet shaken hands."""
+        return TlsTransport(stream, self._client if dialler else self._server, server_side=not dialler)
+
+
+def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.options |= ssl.OP_NO_TICKET
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # set by default before Python 3.11.4
+    context.check_hostname = False  # the name is the key's hash, compared after the handshake
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
+    context.load_cert_chain(shown)
+    context.load_verify_locations(cadata=authorities)
+    return context
+
+
+async def prove(stream: TlsTransport) -> NodeId:
+    """Shake hands; the node id the peer proved. Raises WrongPeer, LinkLost."""
+    try:
+        await stream.do_handshake()
+    except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+        meaning = explain(error)
+        if type(meaning) is LinkLost:
+            meaning = LinkLost("the connection closed during the TLS handshake; a peer without a mesh key does that")
+        raise meaning from error
+    return node_id_untrusted(stream.certificate())
+
+
+def explain(error: BaseException) -> MeshdError:
+    """What a broken connection means."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, ssl.SSLError):
+        cause = cause.__cause__
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return WrongPeer(f"the peer belongs to another mesh: {cause.verify_message}")
+    reason = (cause.reason or "") if cause is not None else ""
+    if "ALERT" in reason and "CLOSE" not in reason:
+        return WrongPeer(f"the peer refuses this node's certificate ({reason}): it belongs to another mesh")
+    if reason in ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
+        return WrongPeer("the other end does not speak TLS: it has no mesh key, or it is no mesh address")
+    return LinkLost(f"the connection broke{f' ({reason})' if reason else ''}")
+
+
+# --- the hello --------------------------------------------------------------------------------------------------------
+# The first exchange on a connection: who is there. Afterwards the connection is a link.
+#
+# The dialler opens stream 1 with a ``hello`` message, the acceptor answers on it; either may refuse with an error instead. Runs
+# on the bare stream, before the link's tasks: the caller sets the deadline. Events that came with the answer are handed on.
+
+KIND: Final = "hello"
+READ_BYTES: Final = 64 << 10
+
+
+_NO_KEY = "it may use a mesh key, and this node has none: take the room's with `meshd key add LINE`"
+
+
+class Greeting:
+    """One end of the exchange. Use `ask` (dialler), or `listen` and then `answer` or `refuse` (acceptor)."""
+
+    def __init__(self, stream: trio.abc.Stream, *, dialler: bool) -> None:
+        self.mux = Multiplexer(dialler=dialler)
+        self.early: list[Event] = []
+        self._stream = stream
+        self._id = 0
+
+    async def ask(self, mine: Mapping[str, Any], *, keyed: bool) -> Mapping[str, Any]:
+        """The acceptor's hello. ``keyed``: the stream is TLS. Raises LinkLost, WrongPeer (refused, or no link at all).
+
+        In TLS 1.3 a dialler has finished its handshake before the acceptor looks at its certificate, so a refused
+        certificate shows only here, and only as a closed connection.
+        """
+        with _own_hello():
+            self._id = self.mux.open(Message(KIND, mine))
+        self.mux.end(self._id)
+        try:
+            await self._flush()
+            return (await self._hello()).head
+        except LinkLost as error:
+            reason = "it is stopping or full, or has another mesh key" if keyed else _NO_KEY
+            raise LinkLost(f"closed before its hello; {reason}") from error
+        except BadFrame as error:
+            raise WrongPeer(f"what answers speaks no plain link ({error.message}); {_NO_KEY}") from error
+
+    async def listen(self) -> Mapping[str, Any]:
+        """The dialler's hello. Raises LinkLost, BadFrame."""
+        return (await self._hello()).head
+
+    async def answer(self, mine: Mapping[str, Any]) -> None:
+        """Accept. Raises LinkLost."""
+        with _own_hello():
+            self.mux.send(self._id, Message(KIND, mine))
+        self.mux.end(self._id)
+        await self._flush()
+
+    async def refuse(self, error: MeshdError) -> None:
+        """Say why not. Raises LinkLost."""
+        self.mux.fail(self._id, error)
+        await self._flush()
+
+    async def _flush(self) -> None:
+        try:
+            while raw := self.mux.next_bytes():
+                await self._stream.send_all(raw)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise explain(error) from error
+
+    async def _hello(self) -> Message:
+        found: Message | None = None
+        while found is None:
+            try:
+                raw = await self._stream.receive_some(READ_BYTES)
+            except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+                raise explain(error) from error
+            if not raw:
+                raise LinkLost("the connection closed before a hello")
+            if refusal := http_refusal(raw):
+                await self._stream.send_all(refusal)
+                raise BadFrame("an HTTP request on the mesh port")
+            for event in self.mux.receive_untrusted(raw):
+                if found is None:
+                    found = self._look(event)
+                else:
+                    self.early.append(event)
+        return found
+
+    def _look(self, event: Event) -> Message | None:
+        match event:
+            case StreamOpened(stream, inbound) | Arrived(stream, inbound) if inbound.message.kind == KIND:
+                self._id = stream
+                self.mux.consumed(stream, inbound)
+                return inbound.message
+            case StreamFailed(_, error):
+                raise WrongPeer(f"refused: {error.message}")
+            case StreamOpened() | Arrived():
+                raise BadFrame("a link that does not begin with a hello")
+            case _:
+                return None
+
+
+@contextmanager
+def _own_hello() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise LinkLost(f"this node's own hello cannot be sent: {error}") from error
+
+
+def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
+    """The node id a hello claims. Raises BadFrame."""
+    claimed = hello.get("node_id")
+    if not isinstance(claimed, str) or not is_node_id(claimed):
+        raise BadFrame("a hello without a node id")
+    return NodeId(claimed)
+
+
+# --- the handshake ----------------------------------------------------------------------------------------------------
+
+Hello = Mapping[str, Any]
+MAIN: Final = "main"
+BULK: Final = "bulk"
+ITSELF: Final = "that is this node itself"
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """A greeted connection: who, what it said, what it is for, and the state its link goes on with."""
+
+    node_id: NodeId
+    hello: Hello
+    role: str
+    stream: trio.abc.Stream
+    greeting: Greeting
+
+
+class LinkHandshake:
+    """``security`` may be replaced at any time: it counts for the next connection."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        security: LinkTls | None,
+        *,
+        say_hello: Callable[[], Hello],
+        on_hello: Callable[[NodeId, Hello, Endpoint], None],
+        barred: Container[NodeId],
+    ) -> None:
+        self.node_id = node_id
+        self.security = security
+        self._say_hello = say_hello
+        self._on_hello = on_hello
+        self._barred = barred
+
+    async def welcome(self, transport: trio.SocketStream) -> Guest:
+        """Greet a connection that came in. Raises LinkLost, WrongPeer, BadFrame, and what ``on_hello`` objects."""
+        source = Endpoint(endpoint_of(transport.socket.getpeername()).host, 0)
+        stream, proven = await self._secure(transport, dialler=False)
+        greeting = Greeting(stream, dialler=False)
+        theirs = await greeting.listen()
+        try:
+            node_id = self._check(theirs, proven, None, source)
+        except MeshdError as error:
+            if error.message == ITSELF:
+                await greeting.answer(self._mine(MAIN))  # or a cloned disk: both devices have to know of the other
+            else:
+                await greeting.refuse(error)
+            raise
+        await greeting.answer(self._mine(MAIN))
+        return Guest(node_id, theirs, BULK if theirs.get("role") == BULK else MAIN, stream, greeting)
+
+    async def call(self, transport: trio.SocketStream, endpoint: Endpoint, expect: NodeId | None, role: str) -> Guest:
+        """Greet a connection we made. Raises LinkLost, WrongPeer, and what ``on_hello`` objects."""
+        stream, proven = await self._secure(transport, dialler=True)
+        if proven not in (None, self.node_id):
+            self.admit(proven, expect)
+        greeting = Greeting(stream, dialler=True)
+        try:
+            theirs = await greeting.ask(self._mine(role), keyed=proven is not None)
+        except WrongPeer as error:
+            if not error.message.endswith(ITSELF):
+                raise
+            theirs = {"node_id": self.node_id}  # older versions refuse a clone without their hello
+        return Guest(self._check(theirs, proven, expect, endpoint), theirs, role, stream, greeting)
+
+    def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
+        """Raises WrongPeer for a node that may not be our peer, or not here."""
+        if node_id == self.node_id:
+            raise WrongPeer(ITSELF)
+        if node_id in self._barred:
+            raise WrongPeer(f"{node_id[:8]} is on the block list")
+        if expect is not None and node_id != expect:
+            raise WrongPeer(f"{node_id[:8]} answers there, not {expect[:8]}")
+
+    async def _secure(self, transport: trio.SocketStream, *, dialler: bool) -> tuple[trio.abc.Stream, NodeId | None]:
+        if self.security is None:
+            return transport, None
+        stream = self.security.wrap(transport, dialler=dialler)
+        return stream, await prove(stream)
+
+    def _mine(self, role: str) -> Hello:
+        return {**self._say_hello(), "node_id": self.node_id, "role": role}
+
+    def _check(self, theirs: Hello, proven: NodeId | None, expect: NodeId | None, source: Endpoint) -> NodeId:
+        claimed = claimed_id_untrusted(theirs)
+        if proven is not None and claimed != proven:
+            raise WrongPeer(f"{proven[:8]} says it is {claimed[:8]}")
+        if claimed == self.node_id:
+            self._on_hello(claimed, theirs, source)  # ourselves, or a cloned disk: the owner can tell by the boot
+        self.admit(claimed, expect)
+        self._on_hello(claimed, theirs, source)
+        return claimed
+
+
+def endpoint_of(name: Any) -> Endpoint:
+    """The endpoint of a socket name (two entries for IPv4, four for IPv6, none for other families)."""
+    return Endpoint(str(name[0]), int(name[1])) if isinstance(name, tuple) else Endpoint("local", 0)

@@ -1,0 +1,84 @@
+"""The addresses a daemon listens on: all of them bound before anything else is built, or none."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+import trio
+
+from meshd import user_text
+from meshd.api import server
+from meshd.api.guards import Access, ApiKey, Guards, Right, host_names, parse_key_file
+from meshd.config import Config
+from meshd.errors import LocalError
+from meshd.gossip.transport import UdpSocket
+from meshd.gossip.transport import bind as bind_udp
+from meshd.identity.mesh_key import KeyRing
+from meshd.links import pool
+from meshd.vocabulary import Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class Sockets:
+    """Everything bound. Links and gossip have one port, TCP and UDP."""
+
+    web: list[trio.SocketListener]
+    links: list[trio.SocketListener]
+    udp: list[UdpSocket]
+
+    @property
+    def mesh(self) -> Endpoint:
+        """Where links and gossip listen, the port resolved."""
+        return pool.bound(self.links)[0]
+
+    @property
+    def http(self) -> Endpoint:
+        return pool.bound(self.web)[0]
+
+
+@contextlib.asynccontextmanager
+async def bound(config: Config) -> AsyncIterator[Sockets]:
+    """Bind everything or nothing. Raises LocalError naming the address and the flag."""
+    if config.http is None or config.mesh is None:
+        raise LocalError("no address to listen on")
+    async with contextlib.AsyncExitStack() as stack:
+        web = await server.listen([config.http])
+        stack.push_async_callback(_close, web)
+        links = await pool.listen(config.mesh)
+        stack.push_async_callback(_close, links)
+        yield Sockets(web, links, bind_udp(Endpoint(config.mesh.host, pool.bound(links)[0].port)))
+
+
+async def _close(listeners: list[trio.SocketListener]) -> None:
+    for listener in listeners:
+        await listener.aclose()
+
+
+# --- access -----------------------------------------------------------------------------------------------------------
+# Who may ask this node what: its API keys and its own names, out of its configuration and the room's keys.
+
+
+def guards_of(config: Config, ring: KeyRing | None) -> Guards:
+    """Who may ask what. Raises UsageError, LocalError for the key file."""
+    keys = [ApiKey.of(key, Right.ADMIN, own=True) for key in (ring.api_keys() if ring else ())]
+    if config.api_key_file is not None:
+        try:
+            text = user_text.read(config.api_key_file)
+        except OSError as error:
+            raise LocalError(f"--api-key-file {config.api_key_file}: {error.strerror or error}") from error
+        except user_text.Unreadable as error:
+            raise LocalError(f"--api-key-file {config.api_key_file}: {error}") from error
+        keys += parse_key_file(text, str(config.api_key_file))
+    access = Access(
+        tuple(keys),
+        trust_loopback=config.api_key_file is None,
+        open_read=config.open_read,
+        open_all=config.insecure_lan and not keys,
+    )
+    device = socket.gethostname()  # what the network calls it, whatever --name calls it
+    told = [endpoint.host for endpoint in (config.advertise, config.advertise_http) if endpoint is not None]
+    own = [config.name, device, device.partition(".")[0], *told]
+    return Guards(access, host_names(own))

@@ -1,0 +1,180 @@
+"""Starts the engine that holds a range: the rehearsal model in this process, any other in a worker.
+
+Owns the arithmetic between the capacity given to meshd and what a worker may take; refuses before anything is allocated.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Directory
+from meshd.election.capacity import check_fit, weight_budget
+from meshd.election.service import taking_part
+from meshd.election.settings import ElectionSettings
+from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.inference.engine import Engine
+from meshd.inference.engines import engine_of
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.manifest import read_manifest
+from meshd.models.spec import tensors_of
+from meshd.models.store import LocalModel
+from meshd.node.placement import Placement
+from meshd.sharing.fetch import Fetcher
+from meshd.vocabulary import MB, LayerRange, stored_name
+
+# --- weights ----------------------------------------------------------------------------------------------------------
+# Sees to it that what some layers need is on this disk before they are loaded.
+#
+# Owns the order of sources: this disk, the neighbours, then the model's own source (unless ``--offline``). What is missing here
+# and to be had nowhere is named by file and layer. Errors: ModelRefused, StoreFull, StateError.
+
+Pull = Callable[[str, LayerRange], Awaitable[None]]
+
+
+class Weights:
+    """``pull`` fetches layers of a model by name from its source; None where that is not allowed."""
+
+    def __init__(self, fetcher: Fetcher, pull: Pull | None) -> None:
+        self._fetcher = fetcher
+        self._pull = pull
+
+    async def ensure(self, served: LocalModel, layers: LayerRange, progress: Callable[[float], None]) -> None:
+        """Return when everything that ``layers`` need is in the model's folder."""
+        folder = served.folder
+        if folder is None:
+            return
+        lacking = await trio.to_thread.run_sync(_lacking, folder, layers)
+        if lacking is None:
+            return
+        try:
+            await self._fetcher.fetch(served.spec.digest, layers, progress)
+        except (StoreFull, StateError):
+            raise
+        except MeshdError as error:
+            await self._from_source(served, layers, lacking, error)
+
+    async def _from_source(
+        self, served: LocalModel, layers: LayerRange, lacking: ModelRefused, why_not: MeshdError
+    ) -> None:
+        if self._pull is None or served.folder is None:
+            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}")
+        try:
+            await self._pull(stored_name(served.spec.name), layers)
+        except LocalError as error:
+            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}; source: {error.message}") from error
+        still = await trio.to_thread.run_sync(_lacking, served.folder, layers)
+        if still is not None:
+            raise still
+
+
+def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
+    """What is missing of ``layers``. Raises ModelRefused where the model was stored without it: nobody can complete that."""
+    try:
+        tensors_of(folder, layers)
+    except ModelRefused as error:
+        if read_manifest(folder).missing_files:
+            raise
+        return error
+    return None
+
+
+# --- the loader -------------------------------------------------------------------------------------------------------
+
+MOST_CUTS: Final = 3
+
+
+def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
+    """The election's numbers as this node was told them, and as the model allows."""
+    return ElectionSettings(
+        target_replicas=config.target_replicas,
+        kv_reserve=config.kv_reserve,
+        lane_fraction=config.lane_fraction,
+        stride=served.stride,
+    )
+
+
+def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
+    """Where other nodes' ranges begin and end within ``layers``: routes may enter and leave there. The most frequent places,
+    as each costs an engine that cuts its layers some of its speed."""
+    adverts = [member.advert for member in taking_part(directory) if member.advert.digest == digest]
+    ranges = [held for advert in adverts for held in (advert.layers, advert.loading and advert.loading.layers) if held]
+    edges = Counter(edge for held in ranges for edge in (held.start, held.end) if layers.start < edge < layers.end)
+    return tuple(sorted(edge for edge, _ in edges.most_common(MOST_CUTS)))
+
+
+class StageLoader:
+    """Makes engines for one served model. ``nursery`` holds the workers' tasks."""
+
+    def __init__(
+        self,
+        config: Config,
+        served: Callable[[], LocalModel | None],
+        placement: Callable[[], Placement],
+        nursery: trio.Nursery,
+        *,
+        log: Callable[[str], None],
+        weights: Weights,
+        directory: Callable[[], Directory],
+    ) -> None:
+        self._config = config
+        self._served = served
+        self._placement = placement
+        self._nursery = nursery
+        self._log = log
+        self._weights = weights
+        self._directory = directory
+
+    async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        served, placement = self._served(), self._placement()
+        if served is None:
+            raise ModelRefused("there is no model to load")
+        settings = election_settings(self._config, served)
+        check_fit(served.spec, layers, placement.capacity_mb, settings)
+        kv_bytes = math.floor(placement.capacity_mb * MB) - weight_budget(placement.capacity_mb, settings)
+        prefix_mb = self._config.prefix_cache_mb
+        prefix_bytes = None if prefix_mb is None else prefix_mb * MB
+        if served.rehearsal is not None:
+            model = served.rehearsal
+            return HashEngine(
+                served.spec,
+                layers,
+                seed=model.seed,
+                step_ms=model.step_ms,
+                generation=generation,
+                kv_bytes=kv_bytes,
+                max_batch=self._config.batch,
+                prefix_bytes=prefix_bytes,
+                prefix_ttl_s=self._config.prefix_cache_ttl,
+            )
+        if served.folder is None:
+            raise ModelRefused(f"{served.spec.name} has no folder in the store")
+        await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
+        return await WorkerEngine.spawn(
+            self._nursery,
+            served.folder,
+            served.spec,
+            layers,
+            generation=generation,
+            log=self._log,
+            options=WorkerOptions(
+                dtype=served.spec.dtype,  # what the digest promises, whatever this node's config or the model's says
+                threads=self._config.threads or 0,
+                deterministic=self._config.deterministic,
+                memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
+                kv_bytes=kv_bytes,
+                max_batch=self._config.batch,
+                prefix_bytes=prefix_bytes,
+                prefix_ttl_s=self._config.prefix_cache_ttl,
+                gpu=placement.gpu,
+                cuts=cuts_for(self._directory(), served.spec.digest, layers),
+            ),
+            progress=lambda share: progress("loading", share),
+        )
