@@ -57,7 +57,7 @@ from meshd.node.alarms import GapWatch, OverclaimWatch
 from meshd.node.clones import CloneWatch, keeps_identity_untrusted
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.join_check import JoinCheck
-from meshd.node.links import WIRE, addresses_untrusted, hello_of, keep_links, watch_bars, watch_key
+from meshd.node.links import addresses_untrusted, hello_of, keep_links, watch_bars, watch_key
 from meshd.node.listen import Sockets, bound, guards_of
 from meshd.node.load_stage import StageLoader, Weights
 from meshd.node.placement import Placement, on_processor
@@ -70,7 +70,7 @@ from meshd.routing.memory import remember_routes
 from meshd.sharing import messages
 from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
-from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId
+from meshd.vocabulary import WIRE, Advert, Endpoint, Health, LayerRange, NodeId
 
 DRAIN_S: Final = 10.0
 BLOCKED: Final = "blocked"
@@ -406,7 +406,7 @@ class Daemon:
                 await self.admitting.serve(peer, message, stream)
             elif message.kind.startswith(messages.PREFIX):
                 await self.share.serve(peer, message, stream)
-            elif message.kind == forward.KIND:
+            elif message.kind == forward.ForwardedRequest.KIND:
                 await forward.take_over(self.app, peer, message, stream)
             else:
                 await self.chain.handle(peer, message, stream)
@@ -511,7 +511,7 @@ class Daemon:
 
     def _on_members(self, members: list[Member]) -> None:
         mine = next(member for member in members if member.node_id == self.identity.node_id)
-        self.roster.set_self(mine.advert, self.health, proven=mine.advert.layers is not None)
+        self.roster.set_self(mine.advert, self.health, proven=mine.advert.offer.layers is not None)
         self.roster.set_peers(members)
         self._rebuild()
         self.admitting.look()

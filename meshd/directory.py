@@ -43,7 +43,7 @@ class Member:
             self.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT)
             and self.admitted is True
             and self.incompatible is None
-            and self.advert.layers is not None
+            and self.advert.offer.layers is not None
             and not self.advert.draining
         )
 
@@ -93,14 +93,14 @@ class Directory:
             m
             for _, m in sorted(self.members.items())
             if m.routable
-            and m.advert.digest == digest
-            and m.advert.layers is not None
-            and m.advert.layers.covers(layers)
+            and m.advert.offer.digest == digest
+            and m.advert.offer.layers is not None
+            and m.advert.offer.layers.covers(layers)
         ]
 
     def holders(self, digest: str) -> list[Member]:
         """Routable members of that model, in a stable order."""
-        return [m for _, m in sorted(self.members.items()) if m.routable and m.advert.digest == digest]
+        return [m for _, m in sorted(self.members.items()) if m.routable and m.advert.offer.digest == digest]
 
     def label(self, node_id: NodeId) -> str:
         """The node's name, made unique (``name~3fa2``) where two members share it."""
@@ -125,7 +125,17 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
     a = member.advert
     return (
         *(member.state, member.admitted, member.incompatible),
-        *(a.epoch, a.addresses, a.digest, a.layers, a.generation, a.num_layers, a.draining, a.entry, a.name),
+        *(
+            a.epoch,
+            a.addresses,
+            a.offer.digest,
+            a.offer.layers,
+            a.offer.generation,
+            a.offer.num_layers,
+            a.draining,
+            a.entry,
+            a.name,
+        ),
     )
 
 
@@ -176,7 +186,7 @@ class Roster:
         if ratio is None:
             self._claim_ratio.pop(advert.node_id, None)
         else:
-            self._claim_ratio[advert.node_id] = (advert.epoch, advert.generation), ratio
+            self._claim_ratio[advert.node_id] = (advert.epoch, advert.offer.generation), ratio
 
     def addresses(self, node: NodeId) -> list[Endpoint]:
         """Where a node may be reached: where its packets come from, then what it says itself."""
@@ -197,8 +207,8 @@ class Roster:
     def _judged(self, member: Member, barred: Container[NodeId]) -> Member:
         if member.node_id in barred:
             return replace(member, admitted=False, admission=BARRED)
-        admitted, reason = self.verdict(member.advert) if member.advert.layers is not None else (None, "")
+        admitted, reason = self.verdict(member.advert) if member.advert.offer.layers is not None else (None, "")
         run, ratio = self._claim_ratio.get(member.node_id, ((0, 0), None))
-        if run != (member.advert.epoch, member.advert.generation):
+        if run != (member.advert.epoch, member.advert.offer.generation):
             ratio = None
         return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio)

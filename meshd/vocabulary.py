@@ -15,11 +15,18 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from typing import Any, Final, NewType
+from typing import Annotated, Any, Final, NewType
+
+from msgspec import Meta, Struct
 
 MB: Final = 1 << 20
+MAX_LAYERS: Final = 1 << 20
+
+WIRE: Final = 1
+"""The version of the protocols between nodes: in every datagram, advert and hello. Adding a field with a default or a new kind of
+message needs no new version. The sealed envelope has a version of its own (`identity.sealed`)."""
 
 NodeId = NewType("NodeId", str)
 """32 lower-case hex characters: the hash of a node's public key. Stable across restarts."""
@@ -32,6 +39,11 @@ _NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 _MODEL_NAME = re.compile(r"(?!hash:)[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)?(:[A-Za-z0-9._-]+)?(@[A-Za-z0-9]+)?\Z")
 _NOT_IN_HOST = re.compile(r"[\s/@?#\[\]]")
 _HASH_MODEL = re.compile(r"hash:[1-9][0-9]{0,4}\Z")
+
+
+def understands(wire: int) -> bool:
+    """Whether this node can talk to one of that wire version: its own, the one before and the one after."""
+    return abs(wire - WIRE) <= 1
 
 
 def is_node_id(text: str) -> bool:
@@ -134,12 +146,11 @@ class Endpoint:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class LayerRange:
+class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
     """Layers ``start`` (inclusive) to ``end`` (exclusive); never empty."""
 
     start: int
-    end: int
+    end: Annotated[int, Meta(le=MAX_LAYERS)]
 
     def __post_init__(self) -> None:
         if not 0 <= self.start < self.end:
@@ -206,7 +217,26 @@ class Capability:
     capacity_mb: int = 0
     layer_ms_1: float = 0.0  # one decode row
     layer_ms_64: float = 0.0  # a 64-row prefill chunk
-    models: tuple[str, ...] = ()  # digests of further models it could give away; no daemon of this version names any
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """One model as a node serves it. ``layers`` is set only while they can be run.
+
+    ``generation`` counts engine starts within a run of the node; verdicts and steps name it.
+    """
+
+    model: str = ""
+    digest: str = ""
+    dtype: str = ""
+    arith: str = ""
+    num_layers: int = 0
+    layers: LayerRange | None = None
+    generation: int = 0
+    loading: Loading | None = None
+
+
+NO_OFFER: Final = Offer()
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +244,7 @@ class Advert:
     """What a node says of itself: a signed rumour, changed by its owner only.
 
     Identity is ``(node_id, epoch, incarnation)``: ``epoch`` orders runs of one device and is persisted, ``incarnation`` is
-    raised by the owner within a run, ``generation`` counts engine starts within a run (verdicts and steps name it).
+    raised by the owner within a run.
     """
 
     node_id: NodeId
@@ -224,24 +254,25 @@ class Advert:
     addresses: tuple[Endpoint, ...]  # where links and gossip reach it, best first
     http: Endpoint | None = None
     version: str = ""
-    wire: int = 1
-    model: str = ""
-    digest: str = ""
-    dtype: str = ""
-    arith: str = ""
-    num_layers: int = 0
-    layers: LayerRange | None = None
-    generation: int = 0
-    loading: Loading | None = None
+    wire: int = WIRE
+    offers: tuple[Offer, ...] = ()
     capability: Capability = field(default_factory=Capability)
     entry: bool = False  # has a tokenizer: may own requests
     draining: bool = False
     former: NodeId | None = None  # the identity this device gave up to another one that runs with it: a cloned disk
 
+    @property
+    def offer(self) -> Offer:
+        """The first offer. A node makes at most one so far, and released nodes read no other."""
+        return self.offers[0] if self.offers else NO_OFFER
+
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """How a node is right now. Steers routing only; never an input of an election."""
+    """A node's current load and sensors. Health steers routing; it is never an input of an election.
+
+    Append a new field at the end, as a number or a bool with a default. Gossip and the HTTP API carry it without further changes.
+    """
 
     ram_free_mb: int = 0
     ram_total_mb: int = 0
@@ -257,21 +288,8 @@ class Health:
     jammed: bool = False
 
     def json(self) -> dict[str, Any]:
-        """The STATUS object of the HTTP interface."""
-        return {
-            "ram_free_mb": self.ram_free_mb,
-            "ram_total_mb": self.ram_total_mb,
-            "load1": round(self.load1, 2),
-            "in_flight": self.in_flight,
-            "queue_depth": self.queue_depth,
-            "tokens_per_s": round(self.tokens_per_s, 2),
-            "kv_used_mb": self.kv_used_mb,
-            "kv_total_mb": self.kv_total_mb,
-            "battery_pct": self.battery_pct,
-            "on_ac": self.on_ac,
-            "temp_c": self.temp_c,
-            "jammed": self.jammed,
-        }
+        """The STATUS object of the HTTP interface: every field."""
+        return {**asdict(self), "load1": round(self.load1, 2), "tokens_per_s": round(self.tokens_per_s, 2)}
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from meshd.directory import Member, Roster
-from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")
 WHOLE = LayerRange(0, 4)
 
 
 def advert(node: NodeId, name: str = "n", **more: object) -> Advert:
-    base = Advert(node, name, 1, 0, (Endpoint("127.0.0.1", 1),), digest="d", num_layers=4, layers=WHOLE)
+    base = Advert(
+        node, name, 1, 0, (Endpoint("127.0.0.1", 1),), offers=(Offer(digest="d", num_layers=4, layers=WHOLE),)
+    )
     return replace(base, **more)  # type: ignore[arg-type]  # test shorthand
 
 

@@ -19,7 +19,7 @@ PURE = [
     f"meshd.{package}{module}"
     for package, names in {
         "": "vocabulary dtypes errors directory",
-        "links.": "frame multiplex interface fields fault",
+        "links.": "frame multiplex interface codec fault",
         "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core",
         "routing.": "candidates stats policy bandit planner",
         "election.": "capacity assign claims rebalance elector plan",
@@ -55,7 +55,7 @@ ALLOWED = {
     "identity": set(),
     "gossip": {"links", "identity"} | SEAMS,
     "routing": SEAMS,
-    "election": SEAMS,
+    "election": {"links"} | SEAMS,
     "admission": {"links", "inference"} | SEAMS,
     "models": set(),
     "inference": {"links", "models"},

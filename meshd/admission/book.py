@@ -41,9 +41,9 @@ class Subject:
 
 def subject_of(advert: Advert) -> Subject | None:
     """What of this advert can be proven; None while it holds nothing."""
-    if advert.layers is None or not advert.digest:
+    if advert.offer.layers is None or not advert.offer.digest:
         return None
-    return Subject(advert.node_id, advert.epoch, advert.generation, advert.layers, advert.digest)
+    return Subject(advert.node_id, advert.epoch, advert.offer.generation, advert.offer.layers, advert.offer.digest)
 
 
 @dataclass(slots=True)

@@ -7,7 +7,6 @@ queue is bounded. The engine computes probes beside its sessions, in the same ba
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Final
@@ -15,16 +14,7 @@ from typing import Final
 import trio
 
 from meshd.admission.book import ProbeGate
-from meshd.admission.messages import (
-    RAN,
-    ROWS,
-    ProbeAnswer,
-    ProbeRequest,
-    SpotRows,
-    answer_message,
-    request_untrusted,
-    rows_untrusted,
-)
+from meshd.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, SpotRows
 from meshd.admission.qspec import COMPARED, STEPS, ProbeStep, probe_steps, sitting_s
 from meshd.errors import Busy, Conflict, MeshdError, NeedRows, NotReady
 from meshd.inference.engine import Engine, Run, Sampling
@@ -179,7 +169,7 @@ class ProbeServer:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """One probe. Raises what the caller should end the stream with: BadFrame, Busy, NotReady, the engine's errors."""
         limit_s = self._limit_s()
-        work = self._spot(message) if message.kind == ROWS else self._probe(peer, message, limit_s)
+        work = self._spot(message) if message.kind == SpotRows.KIND else self._probe(peer, message, limit_s)
         answer: Message | None = None
         with trio.move_on_after(limit_s):
             answer = await work
@@ -190,23 +180,23 @@ class ProbeServer:
         await stream.end()
 
     async def _probe(self, peer: NodeId, message: Message, limit_s: float) -> Message:
-        request = request_untrusted(message)
+        request = ProbeRequest.read_untrusted(message)
         await self._enter(peer, limit_s)
         try:
-            return answer_message(await sit(self._present(), request))
+            return (await sit(self._present(), request)).message()
         finally:
             self._gate.leave(peer)
             self._freed.unpark()
 
     async def _spot(self, message: Message) -> Message:
-        asked = rows_untrusted(message, ROWS)
+        asked = SpotRows.read_untrusted(message)
         if self._spots.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many spot checks wait at this node")
         async with self._spots:
             engine = self._present()
             check(engine, asked)
             out = await engine.forward(asked.layers, asked.rows, asked.n)
-        return replace(asked, rows=out).message(RAN)
+        return SpotAnswer(asked.digest, asked.generation, asked.layers, asked.n, out).message()
 
     def _limit_s(self) -> float:
         """As long as the prober waits, and a little for those that were here before it."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 import trio
 
 from meshd.admission.book import Subject, VerdictBook, subject_of
-from meshd.admission.messages import ProbeAnswer, ProbeRequest, answer_untrusted, request_message
+from meshd.admission.messages import ProbeAnswer, ProbeRequest
 from meshd.admission.qspec import Case, Expected, Judgement, PromptOutcome, judge, sitting_s
 from meshd.directory import Directory, Member
 from meshd.dtypes import wire_dtype
@@ -143,7 +143,7 @@ class Prober:
 
     async def _examine(self, subject: Subject, member: Member, expected: Expected) -> Judgement:
         """Ask and judge. Raises MeshdError when there is no answer to judge."""
-        dtype, limit_s = member.advert.dtype, _limit_s(member)
+        dtype, limit_s = member.advert.offer.dtype, _limit_s(member)
         cases = await trio.to_thread.run_sync(expected.cases, subject.layers, dtype, self._rng)
         with trio.move_on_after(limit_s):
             answer = await self._ask(subject, cases)
@@ -152,7 +152,7 @@ class Prober:
 
     async def _ask(self, subject: Subject, cases: list[Case]) -> ProbeAnswer:
         link = await self._links.get(subject.node_id)
-        stream = await link.open(request_message(request_for(subject, cases)))
+        stream = await link.open(request_for(subject, cases).message())
         try:
             await stream.end()
             message: Message | None = await stream.receive()
@@ -160,7 +160,7 @@ class Prober:
             stream.cancel()
         if message is None:
             raise MeshdError("the node ended a probe without an answer")
-        answer = answer_untrusted(message)
+        answer = ProbeAnswer.read_untrusted(message)
         if (answer.digest, answer.generation, answer.layers) != (subject.digest, subject.generation, subject.layers):
             raise MeshdError("another engine than the probed one answered")
         return answer
@@ -227,5 +227,5 @@ def _present(member: Member) -> bool:
 
 
 def _limit_s(member: Member) -> float:
-    layers = member.advert.layers
+    layers = member.advert.offer.layers
     return ANSWER_S + (sitting_s(layers, member.advert.capability.layer_ms_64) if layers is not None else 0.0)

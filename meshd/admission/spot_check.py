@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-from meshd.admission.messages import RAN, ROWS, ROWS_CAP, SpotRows, rows_untrusted
+from meshd.admission.messages import ROWS_CAP, SpotAnswer, SpotRows
 from meshd.admission.qspec import agree, odd_one_out
 from meshd.directory import Directory, Member
 from meshd.dtypes import wire_dtype
@@ -108,7 +108,7 @@ class SpotChecker:
         member = directory.get(hop.node_id)
         if member is None:
             return []
-        return [m for m in directory.replicas(hop.layers, member.advert.digest) if m.node_id != hop.node_id]
+        return [m for m in directory.replicas(hop.layers, member.advert.offer.digest) if m.node_id != hop.node_id]
 
     def _agree(self, hop: Hop, rows: list[bytes], n: int) -> int | None:
         """The odd one of three; of two: 1 where they disagree. None: all is well, or nothing can be said."""
@@ -116,7 +116,7 @@ class SpotChecker:
         engine = self._engine()
         if member is None:
             return None
-        dtype = member.advert.dtype or (engine.info.dtype if engine else "")
+        dtype = member.advert.offer.dtype or (engine.info.dtype if engine else "")
         wire = wire_dtype(dtype)
         row_bytes = len(rows[0]) // n
         width = row_bytes // 4 if wire == "fp32" else row_bytes if wire == "hash" else row_bytes // 2
@@ -140,8 +140,8 @@ class SpotChecker:
         member = self._directory().get(node)
         if member is None:
             raise MeshdError("the replica is gone")
-        question = SpotRows(member.advert.digest, member.advert.generation, hop.layers, n, rows)
-        stream = await (await self._links.get(node)).open(question.message(ROWS))
+        question = SpotRows(member.advert.offer.digest, member.advert.offer.generation, hop.layers, n, rows)
+        stream = await (await self._links.get(node)).open(question.message())
         try:
             await stream.end()
             message = await stream.receive()
@@ -149,7 +149,7 @@ class SpotChecker:
             stream.cancel()
         if message is None:
             raise BadFrame("a spot check ended without an answer")
-        answer = rows_untrusted(message, RAN)
+        answer = SpotAnswer.read_untrusted(message)
         if (answer.digest, answer.generation, answer.n) != (question.digest, question.generation, n):
             raise BadFrame("another engine than the asked one answered")
         return answer.rows

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Annotated, Final
 
 import trio
+from msgspec import Meta
 
 from meshd.api.app import App
 from meshd.api.chain_api import MAX_DEADLINE_MS
@@ -28,14 +29,52 @@ from meshd.chain.recovery import SILENCE_S
 from meshd.chain.session import PAUSED_S
 from meshd.directory import Directory, Member
 from meshd.errors import BadFrame, Busy, DeadlineExceeded, LinkLost, MeshdError, NoOtherEntry, NotReady, PeerError
-from meshd.links.fields import integer_untrusted
+from meshd.links.codec import Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId
 
-KIND: Final = "http"
 LATE_S: Final = 0.25  # the entry's own word that the time is over may still come
 # Nothing else of a request's headers concerns its owner.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat")
+
+
+_HeaderText = Annotated[str, Meta(pattern=r"\A[^\x00-\x1f]*\Z")]
+
+
+class ForwardedRequest(Payload, frozen=True):
+    """An HTTP request on a link. The answer is a `_Whole`, or a `_Start` and any number of `_Part`."""
+
+    KIND = "http"
+    BODY = "body"
+
+    method: str
+    path: str
+    headers: dict[str, str]
+    id: str
+    tenant: str
+    body: bytes
+    waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
+
+
+class _Start(Payload, frozen=True):
+    KIND = "start"
+
+    status: Annotated[int, Meta(ge=200, le=599)]
+    headers: Annotated[tuple[tuple[_HeaderText, _HeaderText], ...], Meta(max_length=32)]
+
+
+class _Whole(_Start, frozen=True):
+    KIND = "whole"
+    BODY = "body"
+
+    body: bytes
+
+
+class _Part(Payload, frozen=True):
+    KIND = "part"
+    BODY = "body"
+
+    body: bytes
 
 
 class RequestForwarder:
@@ -119,12 +158,12 @@ class _ToClient:
 def entries(directory: Directory, digest: str) -> list[Member]:
     """Who can own a request for the model, nearest first. ``digest`` "": for the model of this node, if it has one; whoever
     names none expects what this node would have answered, and not another model's words."""
-    ours = directory.me.advert.digest if directory.me is not None else ""
+    ours = directory.me.advert.offer.digest if directory.me is not None else ""
     digest = digest or ours
     found = [
         member
         for member in directory.peers
-        if member.advert.entry and member.advert.digest and digest in ("", member.advert.digest)
+        if member.advert.entry and member.advert.offer.digest and digest in ("", member.advert.offer.digest)
         if _present(member) and _trusted(member, ours)
     ]
     return sorted(found, key=lambda member: (member.last_resort, member.rtt_ms or 0.0, member.node_id))
@@ -136,30 +175,27 @@ def _present(member: Member) -> bool:
 
 def _trusted(member: Member, ours: str) -> bool:
     """An entry runs what it can itself, so its layers must be proven; those of another model cannot be judged here."""
-    return member.advert.layers is None or member.proven(judged=member.advert.digest == ours)
+    return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
 
 async def _hand_over(link: Link, request: Request, writer: Writer) -> Response | None:
     headers = {name: request.headers[name] for name in _FORWARDED if name in request.headers}
-    head = {
-        "method": request.method,
-        "path": request.path,
-        "headers": headers,
-        "id": request.request_id,
-        "tenant": request.tenant,
-        "waited_ms": int(request.waited_s * 1000),
-    }
+    waited_ms = int(request.waited_s * 1000)
+    forwarded = ForwardedRequest(
+        request.method, request.path, headers, request.request_id, request.tenant, request.body, waited_ms
+    )
     async with link.watch():
-        stream = await link.open(Message(KIND, head, request.body))
+        stream = await link.open(forwarded.message())
         try:  # our side stays open: its cancelling is how the entry learns that the client left
             while (message := await _next(link, stream)) is not None:
-                if message.kind == "whole":
-                    status, pairs = _start_untrusted(message.head)
-                    return Response(status, message.body, pairs)
-                if message.kind == "start":
-                    await writer.start(*_start_untrusted(message.head))
+                if message.kind == _Whole.KIND:
+                    whole = _Whole.read_untrusted(message)
+                    return Response(whole.status, whole.body, whole.headers)
+                if message.kind == _Start.KIND:
+                    start = _Start.read_untrusted(message)
+                    await writer.start(start.status, start.headers)
                 else:
-                    await writer.send(message.body)
+                    await writer.send(_Part.read_untrusted(message).body)
             return None
         finally:
             stream.cancel()
@@ -180,20 +216,6 @@ async def _next(link: Link, stream: Stream) -> Message | None:
             raise LinkLost(f"{link.peer[:8]} has been silent for {SILENCE_S:g} s")
 
 
-def _start_untrusted(head: Mapping[str, Any]) -> tuple[int, Headers]:
-    status, pairs = head.get("status"), head.get("headers")
-    if not isinstance(status, int) or not 200 <= status <= 599 or not isinstance(pairs, list) or len(pairs) > 32:
-        raise BadFrame("a passed-on answer without a status")
-    found = []
-    for pair in pairs:
-        if not (isinstance(pair, list) and len(pair) == 2 and all(isinstance(text, str) for text in pair)):
-            raise BadFrame("a passed-on answer with damaged headers")
-        if any(ord(char) < 32 for text in pair for char in text):
-            raise BadFrame("a passed-on answer with control characters in its headers")
-        found.append((pair[0], pair[1]))
-    return status, tuple(found)
-
-
 # --- the entry's side -------------------------------------------------------------------------------------------------
 
 
@@ -211,11 +233,11 @@ class _StreamWriter:
 
     async def start(self, status: int, headers: Headers) -> None:
         self._started = True
-        await self._stream.send(Message("start", {"status": status, "headers": [list(pair) for pair in headers]}))
+        await self._stream.send(_Start(status, tuple(headers)).message())
 
     async def send(self, data: bytes) -> None:
         self.answered = self.answered or not is_comment(data)
-        await self._stream.send(Message("part", body=data))
+        await self._stream.send(_Part(data).message())
 
 
 async def take_over(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
@@ -243,8 +265,7 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> N
                 return
             response = await _told(known, writer)
         if response is not None:
-            head = {"status": response.status, "headers": [list(pair) for pair in response.headers]}
-            await stream.send(Message("whole", head, response.body))
+            await stream.send(_Whole(response.status, tuple(response.headers), response.body).message())
         await stream.end()
         nursery.cancel_scope.cancel()
 
@@ -266,19 +287,15 @@ async def _cancel_when_left(stream: Stream, scope: trio.CancelScope) -> None:
 
 
 def _request_untrusted(message: Message, peer: NodeId) -> Request:
-    head = message.head
-    texts = {key: head.get(key) for key in ("method", "path", "id", "tenant")}
-    headers = head.get("headers")
-    if not all(isinstance(text, str) for text in texts.values()) or not isinstance(headers, dict):
-        raise BadFrame("a passed-on request that is not one")
+    read = ForwardedRequest.read_untrusted(message)
     return Request(
-        method=str(texts["method"]),
-        path=str(texts["path"]),
-        headers={name: str(headers[name]) for name in _FORWARDED if name in headers},
+        method=read.method,
+        path=read.path,
+        headers={name: read.headers[name] for name in _FORWARDED if name in read.headers},
         body=message.body,
         client=f"node {peer}",
-        request_id=str(texts["id"]),
-        tenant=str(texts["tenant"]),
+        request_id=read.id,
+        tenant=read.tenant,
         passed_on=True,
-        waited_s=integer_untrusted(head, "waited_ms", 0, MAX_DEADLINE_MS, default=0) / 1000,
+        waited_s=read.waited_ms / 1000,
     )

@@ -118,15 +118,15 @@ class Hive:
 
 def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
     """What is held of the model ``digest``."""
-    serving = [member for member in _present(directory) if member.advert.digest == digest and digest]
+    serving = [member for member in _present(directory) if member.advert.offer.digest == digest and digest]
     judged = spec is not None and spec.digest == digest
     holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
     if spec is not None and spec.digest == digest:
         model, num_layers = spec.name, spec.num_layers
     else:
-        model = next((member.advert.model for member in serving), "")
-        num_layers = max((member.advert.num_layers for member in serving), default=0)
-    held = segments([member.advert.layers for member in holders if member.advert.layers is not None])
+        model = next((member.advert.offer.model for member in serving), "")
+        num_layers = max((member.advert.offer.num_layers for member in serving), default=0)
+    held = segments([member.advert.offer.layers for member in holders if member.advert.offer.layers is not None])
     whole = covered(held)
     return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), tuple(missing(whole, num_layers)))
 
@@ -136,9 +136,9 @@ def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
     if spec is not None:
         return spec.digest
     me = directory.me
-    if me is not None and me.advert.digest:
-        return me.advert.digest
-    counts = Counter(member.advert.digest for member in _present(directory) if member.advert.digest)
+    if me is not None and me.advert.offer.digest:
+        return me.advert.offer.digest
+    counts = Counter(member.advert.offer.digest for member in _present(directory) if member.advert.offer.digest)
     return min(counts, key=lambda digest: (-counts[digest], digest), default="")
 
 
@@ -150,7 +150,9 @@ def served_models(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
 def known_models(directory: Directory, facts: NodeFacts, spec: ModelSpec | None) -> list[Hive]:
     """Every model that somebody here means to serve, this room's first."""
     first = room_digest(directory, spec)
-    digests = sorted({member.advert.digest for member in _present(directory) if member.advert.digest} | {first})
+    digests = sorted(
+        {member.advert.offer.digest for member in _present(directory) if member.advert.offer.digest} | {first}
+    )
     digests.sort(key=lambda digest: digest != first)
     return [hive_of(directory, facts, digest, spec) for digest in digests if digest]
 
@@ -164,7 +166,7 @@ def _present(directory: Directory) -> list[Member]:
 def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
     """``judged``: this node proves shards of that model. Of another it cannot; requests for it are passed on whole to an entry
     that does."""
-    if member.advert.layers is None or member.advert.draining:
+    if member.advert.offer.layers is None or member.advert.draining:
         return False
     if member.node_id == directory.self_id:
         return facts.state == "ready"
@@ -178,7 +180,7 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None) ->
     """``GET /mesh/hive``."""
     hive = hive_of(directory, facts, room_digest(directory, spec), spec)
     present = _present(directory)
-    serving = [member for member in present if member.advert.digest == hive.digest and hive.digest]
+    serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
     counted = {member.node_id for member in hive.holders}
 
     def name(member: Member) -> str:
@@ -201,16 +203,16 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None) ->
         "loading": [
             {
                 "name": name(member),
-                "layers": member.advert.loading.layers.json(),
-                "progress": round(member.advert.loading.progress, 3),
+                "layers": member.advert.offer.loading.layers.json(),
+                "progress": round(member.advert.offer.loading.progress, 3),
             }
             for member in present
-            if member.advert.loading is not None
+            if member.advert.offer.loading is not None
         ],
         "not_admitted": [
             {"name": name(member), "reason": _why_not_admitted(member)}
             for member in serving
-            if member.advert.layers is not None
+            if member.advert.offer.layers is not None
             and member.node_id not in counted
             and (member.admitted is not True or member.incompatible is not None)
         ],
@@ -228,18 +230,18 @@ def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:
         advert = member.advert
         if member.state is not NodeStatus.ALIVE or member.incompatible is not None:
             continue
-        if advert.loading is not None:
-            progress = 1.0 if advert.loading.stage == "proving" else advert.loading.progress
-            found.append({"layers": advert.loading.layers.json(), "progress": progress})
-        elif advert.layers is not None and not advert.draining and member.admitted is None:
-            found.append({"layers": advert.layers.json(), "progress": 1.0})
+        if advert.offer.loading is not None:
+            progress = 1.0 if advert.offer.loading.stage == "proving" else advert.offer.loading.progress
+            found.append({"layers": advert.offer.loading.layers.json(), "progress": progress})
+        elif advert.offer.layers is not None and not advert.draining and member.admitted is None:
+            found.append({"layers": advert.offer.layers.json(), "progress": 1.0})
     return found
 
 
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
     """Alive and of this model, or of none yet: an entry without layers is a node of the room too."""
     alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
-    return alive and member.advert.digest in ("", digest)
+    return alive and member.advert.offer.digest in ("", digest)
 
 
 def _why_not_admitted(member: Member) -> str:
@@ -249,17 +251,17 @@ def _why_not_admitted(member: Member) -> str:
 def _others(present: Sequence[Member], digest: str) -> list[dict[str, Any]]:
     found: dict[str, list[Advert]] = {}
     for member in present:
-        if member.advert.digest and member.advert.digest != digest:
-            found.setdefault(member.advert.digest, []).append(member.advert)
-    return [{"model": ads[0].model, "digest": other, "nodes": len(ads)} for other, ads in sorted(found.items())]
+        if member.advert.offer.digest and member.advert.offer.digest != digest:
+            found.setdefault(member.advert.offer.digest, []).append(member.advert)
+    return [{"model": ads[0].offer.model, "digest": other, "nodes": len(ads)} for other, ads in sorted(found.items())]
 
 
 def role_of(advert: Advert) -> str:
     """entry holds the first layers, tail the last, lane all of them; an observer holds none."""
-    layers = advert.layers
+    layers = advert.offer.layers
     if layers is None:
         return "observer"
-    first, last = layers.start == 0, layers.end >= advert.num_layers > 0
+    first, last = layers.start == 0, layers.end >= advert.offer.num_layers > 0
     if first and last:
         return "lane"
     return "entry" if first else "tail" if last else "middle"
@@ -268,21 +270,21 @@ def role_of(advert: Advert) -> str:
 def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
     """A PEER object."""
     advert = member.advert
-    loading, http = advert.loading, http_of(member)
+    loading, http = advert.offer.loading, http_of(member)
     return {
         "node_id": member.node_id,
         "name": directory.label(member.node_id),
         "state": str(member.state),
         "role": role_of(advert),
-        "model": advert.model or None,
-        "digest": advert.digest or None,
-        "dtype": advert.dtype or None,
-        "arith": advert.arith or None,
+        "model": advert.offer.model or None,
+        "digest": advert.offer.digest or None,
+        "dtype": advert.offer.dtype or None,
+        "arith": advert.offer.arith or None,
         "engine": engine_of(advert),
         "device": advert.capability.device,
-        "num_layers": advert.num_layers,
-        "layers": advert.layers.json() if advert.layers else None,
-        "generation": advert.generation,
+        "num_layers": advert.offer.num_layers,
+        "layers": advert.offer.layers.json() if advert.offer.layers else None,
+        "generation": advert.offer.generation,
         "loading": None
         if loading is None
         else {"layers": loading.layers.json(), "stage": loading.stage, "progress": round(loading.progress, 3)},
@@ -309,8 +311,8 @@ def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
 
 def engine_of(advert: Advert) -> str | None:
     """What computes the node's layers, or will as soon as they are loaded: it follows from their dtype."""
-    works = advert.layers is not None or advert.loading is not None
-    return DTYPES[advert.dtype].engine if works and advert.dtype in DTYPES else None
+    works = advert.offer.layers is not None or advert.offer.loading is not None
+    return DTYPES[advert.offer.dtype].engine if works and advert.offer.dtype in DTYPES else None
 
 
 def http_of(member: Member) -> Endpoint | None:
@@ -357,13 +359,13 @@ def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
 def status_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, in_flight: int) -> dict[str, Any]:
     """``GET /status``. ``in_flight``: requests that this node owns now."""
     me = directory.me
-    layers = me.advert.layers if me else None
+    layers = me.advert.offer.layers if me else None
     return {
         **facts.health.json(),
         "in_flight": max(in_flight, facts.health.in_flight),
         "node_id": directory.self_id,
         "name": directory.label(directory.self_id) if me else facts.name,
-        "model": spec.name if spec else (me.advert.model or None) if me else None,
+        "model": spec.name if spec else (me.advert.offer.model or None) if me else None,
         "layers": layers.json() if layers else None,
         "engine": engine_of(me.advert) if me else None,
         "device": me.advert.capability.device if me else None,
@@ -442,7 +444,7 @@ def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[d
             "node": label(member),
             "node_id": member.node_id,
             "__meta_meshd_state": str(member.state),
-            "__meta_meshd_model": member.advert.model,
+            "__meta_meshd_model": member.advert.offer.model,
             "__meta_meshd_role": role_of(member.advert),
             "__meta_meshd_version": member.advert.version,
         }

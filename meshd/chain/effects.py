@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from meshd.chain.messages import ChainMessage
 from meshd.chain.recovery import Swap
@@ -15,8 +15,7 @@ from meshd.inference.engine import Choice, Opening, Run
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
+class Send(Struct, frozen=True):
     """Bring ``message`` to ``to``; ``via`` passes it on if there is no live link to ``to``."""
 
     to: NodeId
@@ -24,8 +23,7 @@ class Send:
     via: NodeId | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Compute:
+class Compute(Struct, frozen=True):
     """Ask the engine for a run; settle with what came of it."""
 
     session: SessionId
@@ -34,8 +32,7 @@ class Compute:
     run: Run
 
 
-@dataclass(frozen=True, slots=True)
-class Begin:
+class Begin(Struct, frozen=True):
     """Ask the engine what it keeps of a prompt; settle with what came of it."""
 
     session: SessionId
@@ -44,8 +41,7 @@ class Begin:
     opening: Opening
 
 
-@dataclass(frozen=True, slots=True)
-class ReadLog:
+class ReadLog(Struct, frozen=True):
     """Ask the engine for rows ``[start, end)`` sent downstream; settle with what came of it."""
 
     session: SessionId
@@ -55,8 +51,7 @@ class ReadLog:
     end: int
 
 
-@dataclass(frozen=True, slots=True)
-class Forget:
+class Forget(Struct, frozen=True):
     """The session is over here: drop the engine's state, stop its computations."""
 
     session: SessionId
@@ -65,23 +60,20 @@ class Forget:
 HopEffect = Send | Begin | Compute | ReadLog | Forget
 
 
-@dataclass(frozen=True, slots=True)
-class Emit:
+class Emit(Struct, frozen=True):
     """New tokens for the client, in order."""
 
     choices: tuple[Choice, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Watch:
+class Watch(Struct, frozen=True):
     """Keep a link to ``node``; if it ends or cannot be made call unreachable with this ticket."""
 
     node: NodeId
     ticket: int
 
 
-@dataclass(frozen=True, slots=True)
-class Failover:
+class Failover(Struct, frozen=True):
     """Another route is tried. ``hedge``: beside the one that runs."""
 
     swaps: tuple[Swap, ...]
@@ -89,22 +81,19 @@ class Failover:
     hedge: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Recovered:
+class Recovered(Struct, frozen=True):
     """A token came over a changed route."""
 
     recovery: Recovery
 
 
-@dataclass(frozen=True, slots=True)
-class Finish:
+class Finish(Struct, frozen=True):
     """The answer is complete. ``reason``: stop or length."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Fail:
+class Fail(Struct, frozen=True):
     """The request cannot be answered."""
 
     error: MeshdError

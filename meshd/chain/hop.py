@@ -24,8 +24,10 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct, structs
 
 from meshd.chain.effects import Compute, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
@@ -92,8 +94,7 @@ NEED_ROWS: Final = 16 * FILL_ROWS  # in one Need: what answers it is sent at onc
 NEED_AGAIN_S: Final = 1.0  # an unanswered Need is repeated, each time after twice as long
 
 
-@dataclass(frozen=True, slots=True)
-class _Queued:
+class _Queued(Struct, frozen=True):
     step: Step
     source: NodeId
     arrived: float
@@ -424,13 +425,13 @@ class HopSession:
                 step.attempt,
                 step.seq,
                 step.end,
-                ran.choices,
-                trail,
+                choices=ran.choices,
+                trail=trail,
                 prepared=step.n == 0,
                 guess=step.guess,
             )
             return [Send(self.entry, reply, item.source)]
-        onward = replace(
+        onward = structs.replace(
             step,
             plan=step.plan.onward,
             remaining_ms=max(0, int((item.expires - now) * 1000.0)),
@@ -462,7 +463,7 @@ class HopSession:
             self._want = None
             return self._go(now)
         want.asked = min(want.upto, want.next + NEED_ROWS)
-        return [Send(want.source, Need(self.session, *want.key, self.layers, want.origin, want.next, want.asked))]
+        return [Send(want.source, Need(self.session, *want.key, self.layers, want.next, want.origin, want.asked))]
 
     def _read(self, need: Need, source: NodeId) -> ReadLog:
         ticket = next(self._tickets)

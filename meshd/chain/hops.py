@@ -17,8 +17,9 @@ import itertools
 import math
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
 from typing import Final
+
+from msgspec import Struct, structs
 
 from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
@@ -46,8 +47,7 @@ QUIET_S: Final = 1.5
 MAX_ENDED: Final = 1024
 
 
-@dataclass(frozen=True, slots=True)
-class HeldLayers:
+class HeldLayers(Struct, frozen=True):
     """What this node's engine holds now."""
 
     digest: str
@@ -56,30 +56,26 @@ class HeldLayers:
     windows: bool = False  # rows computed together equal rows computed one by one
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedRows:
+class LoggedRows(Struct, frozen=True):
     """The boundary log's answer."""
 
     rows: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Missing:
+class Missing(Struct, frozen=True):
     """The engine has ``have`` positions only."""
 
     have: int
 
 
-@dataclass(frozen=True, slots=True)
-class RunFailed:
+class RunFailed(Struct, frozen=True):
     """The engine refused or died."""
 
     why: LossReason
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Kept:
+class Kept(Struct, frozen=True):
     """The engine began the session with ``have`` positions."""
 
     have: int
@@ -334,7 +330,7 @@ class HopTable:
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
         for hop in room.hops.values():
-            yield Send(source, replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick))
+            yield Send(source, structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick))
 
     def _end(self, end: End) -> list[Effect]:
         self._ended[end.session] = max(end.attempt, self._ended.get(end.session, -1))

@@ -351,12 +351,12 @@ def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -
     """How far the ``missing`` layers are on their way, 0..1; None unless nodes take all of them, one alone or several together.
     Layers that are loaded and not yet proven are at 1."""
     coming = [
-        (member.advert.loading.layers, member.advert.loading.progress)
-        if member.advert.loading is not None
-        else (member.advert.layers, 1.0)
+        (member.advert.offer.loading.layers, member.advert.offer.loading.progress)
+        if member.advert.offer.loading is not None
+        else (member.advert.offer.layers, 1.0)
         for member in directory.members.values()
-        if member.advert.digest == digest and member.state is NodeStatus.ALIVE and member.incompatible is None
-        if member.advert.loading is not None or (member.admitted is None and not member.advert.draining)
+        if member.advert.offer.digest == digest and member.state is NodeStatus.ALIVE and member.incompatible is None
+        if member.advert.offer.loading is not None or (member.admitted is None and not member.advert.draining)
     ]
     shares = [
         max((share for layers, share in coming if layers is not None and layer in layers), default=None)
@@ -371,9 +371,9 @@ def undecided(directory: Directory, spec: ModelSpec) -> bool:
     """True while a node with room for a layer of the model neither holds nor loads any: it starts, or waits for its election."""
     layer_mb = min(spec.layer_bytes, default=0) / MB
     return any(
-        member.advert.layers is None
-        and member.advert.loading is None
-        and member.advert.digest in ("", spec.digest)
+        member.advert.offer.layers is None
+        and member.advert.offer.loading is None
+        and member.advert.offer.digest in ("", spec.digest)
         and member.advert.capability.capacity_mb > layer_mb
         and member.state is NodeStatus.ALIVE
         and member.incompatible is None
@@ -415,12 +415,12 @@ class DirectoryReplicas:
         return any(self._may_serve_soon(member, layers) for member in self._directory().members.values())
 
     def _may_serve_soon(self, member: Member, layers: LayerRange) -> bool:
-        held = member.advert.layers
+        held = member.advert.offer.layers
         return (
             member.state is NodeStatus.ALIVE
             and member.admitted is None
             and member.incompatible is None
-            and member.advert.digest == self._digest
+            and member.advert.offer.digest == self._digest
             and held is not None
             and held.start < layers.end
             and layers.start < held.end
@@ -428,14 +428,14 @@ class DirectoryReplicas:
 
     def arith(self, node: NodeId) -> str:
         member = self._directory().get(node)
-        return member.advert.arith if member else self._ariths.get(node, "")
+        return member.advert.offer.arith if member else self._ariths.get(node, "")
 
     def _remember(self, route: Route) -> None:
         self._ariths.update({hop.node_id: self.arith(hop.node_id) for hop in route})
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         member = self._directory().get(node)
-        return (member.advert.epoch, member.advert.generation) if member else None
+        return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
         """True for a node that leaves, or that was found to compute nonsense."""

@@ -19,7 +19,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.messages import ChainMessage, Fill, LossReason, Step, from_wire_untrusted, to_wire
+from meshd.chain.messages import ChainMessage, Fill, LossReason, Step, read_untrusted
 from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
@@ -45,7 +45,7 @@ class _Outbox:
 
     def offer(self, message: ChainMessage) -> bool:
         """Send ``message`` now if nothing goes before it and the stream has room."""
-        if self.waiting or self.stream is None or not self.stream.offer(to_wire(message)):
+        if self.waiting or self.stream is None or not self.stream.offer(message.message()):
             return False
         self.attempt = message.attempt
         return True
@@ -193,10 +193,10 @@ class SessionStreams:
                     outbox.attempt = message.attempt
                     if outbox.stream is None:
                         link = await self._links.get(place[1])
-                        outbox.stream = await link.open(to_wire(message), bulk=place[2])
+                        outbox.stream = await link.open(message.message(), bulk=place[2])
                         readers.start_soon(self._read, place, outbox.stream)
                     else:
-                        await outbox.stream.send(to_wire(message))
+                        await outbox.stream.send(message.message())
                     outbox.waiting -= 1
                     why = LossReason.RESET
                 if outbox.stream is not None:
@@ -227,7 +227,7 @@ class SessionStreams:
 
     def _decode(self, raw: Message, stream: Stream) -> ChainMessage | None:
         try:
-            return from_wire_untrusted(raw)
+            return read_untrusted(raw)
         except BadFrame as error:
             stream.fail(error)
             return None

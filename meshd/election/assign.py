@@ -108,9 +108,9 @@ def elect(spec: ModelSpec, adverts: Iterable[Advert], me: NodeId, settings: Elec
 def participants(adverts: Iterable[Advert], digest: str) -> list[Participant]:
     """The devices that hold or may hold layers of this model. A range being loaded counts as held."""
     return [
-        replace(Participant.of(a), layers=a.layers or (a.loading.layers if a.loading else None))
+        replace(Participant.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
         for a in adverts
-        if a.digest in ("", digest) and not a.draining
+        if a.offer.digest in ("", digest) and not a.draining
     ]
 
 

@@ -58,7 +58,9 @@ class Participant:
 
     @classmethod
     def of(cls, advert: Advert) -> Participant:
-        return cls(advert.node_id, advert.capability.capacity_mb, sane_ms(advert.capability.layer_ms_1), advert.layers)
+        return cls(
+            advert.node_id, advert.capability.capacity_mb, sane_ms(advert.capability.layer_ms_1), advert.offer.layers
+        )
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from meshd.election.settings import ElectionSettings
-from meshd.errors import BadFrame
 from meshd.vocabulary import LayerRange, NodeId
 
 
@@ -83,61 +81,6 @@ class ClaimBook:
 # Without every answer there is no move. So two replicas of one range cannot both leave, whatever is lost or late.
 
 _MAX_GRANTS = 64
-_MAX_LAYER = 99_999  # the widest model name there is: hash:99999
-
-
-@dataclass(frozen=True, slots=True)
-class HoldRequest:
-    """Will you stay on ``layers``? ``ask_id`` is the asker's counter."""
-
-    ask_id: int
-    layers: LayerRange
-
-    def wire(self) -> dict[str, Any]:
-        """Plain data for a link message."""
-        return {"ask": self.ask_id, "range": self.layers.json()}
-
-
-@dataclass(frozen=True, slots=True)
-class HoldAnswer:
-    """The answer to the ask of that number."""
-
-    ask_id: int
-    granted: bool
-
-    def wire(self) -> dict[str, Any]:
-        """Plain data for a link message."""
-        return {"ask": self.ask_id, "granted": self.granted}
-
-
-def hold_request_untrusted(data: Mapping[str, Any]) -> HoldRequest:
-    """Read `HoldRequest.wire`. Raises BadFrame."""
-    return HoldRequest(_ask_id(data), _range(data))
-
-
-def hold_answer_untrusted(data: Mapping[str, Any]) -> HoldAnswer:
-    """Read `HoldAnswer.wire`. Raises BadFrame."""
-    granted = data.get("granted")
-    if not isinstance(granted, bool):
-        raise BadFrame("a hold answer is yes or no")
-    return HoldAnswer(_ask_id(data), granted)
-
-
-def _ask_id(data: Mapping[str, Any]) -> int:
-    value = data.get("ask")
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 1 << 63:
-        raise BadFrame("a hold message without its number")
-    return value
-
-
-def _range(data: Mapping[str, Any]) -> LayerRange:
-    value = data.get("range")
-    if not isinstance(value, list | tuple) or len(value) != 2:
-        raise BadFrame("a range is two numbers")
-    start, end = value
-    if any(isinstance(n, bool) or not isinstance(n, int) for n in value) or not 0 <= start < end <= _MAX_LAYER:
-        raise BadFrame("a range is two numbers in order")
-    return LayerRange(start, end)
 
 
 class Grants:

@@ -19,7 +19,8 @@ from typing import Final
 
 from meshd.election.assign import Decision, assign, counts, order
 from meshd.election.capacity import Participant, Sizes, weight_budget
-from meshd.election.claims import Claim, ClaimBook, Grants, HoldAnswer, HoldRequest, whom_to_ask
+from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
+from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
@@ -54,24 +55,24 @@ class ViewHistory:
 
     def see(self, view: RoomView, now: float) -> bool:
         """Take over a view. True when somebody came, went or (somebody else) changed range."""
-        before = {key: advert.layers for key, advert in self._adverts.items()}
+        before = {key: advert.offer.layers for key, advert in self._adverts.items()}
         was_known = self.mine is not None
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
         self._adverts = {
             a.node_id: a
             for a in view.adverts
-            if a.node_id != self._me and a.digest in ("", self._digest) and not a.draining
+            if a.node_id != self._me and a.offer.digest in ("", self._digest) and not a.draining
         }
         self._admitted, self.suspects = view.admitted, view.suspects
-        free = [key for key, a in self._adverts.items() if a.layers is None and a.loading is None]
+        free = [key for key, a in self._adverts.items() if a.offer.layers is None and a.offer.loading is None]
         self._free_since = {key: self._free_since.get(key, now) for key in free}
-        loads = {key: a.loading for key, a in self._adverts.items() if a.loading is not None}
+        loads = {key: a.offer.loading for key, a in self._adverts.items() if a.offer.loading is not None}
         self._load_since = {
             key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
             for key, loading in loads.items()
         }
         return was_known != (self.mine is not None) or before != {
-            key: advert.layers for key, advert in self._adverts.items()
+            key: advert.offer.layers for key, advert in self._adverts.items()
         }
 
     @property
@@ -86,14 +87,21 @@ class ViewHistory:
     def replicas(self) -> dict[NodeId, LayerRange]:
         """Admitted peers beyond suspicion and what they hold."""
         return {
-            key: a.layers
+            key: a.offer.layers
             for key, a in sorted(self._adverts.items())
-            if a.layers is not None and a.digest == self._digest and key in self._admitted and key not in self.suspects
+            if a.offer.layers is not None
+            and a.offer.digest == self._digest
+            and key in self._admitted
+            and key not in self.suspects
         }
 
     def served(self) -> list[LayerRange]:
         """What the others hold now, proven here or not."""
-        return [a.layers for a in self._adverts.values() if a.layers is not None and a.digest == self._digest]
+        return [
+            a.offer.layers
+            for a in self._adverts.values()
+            if a.offer.layers is not None and a.offer.digest == self._digest
+        ]
 
     def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
         """The room without this node, as it will be: ranges held, being loaded, and claimed by whoever outranks this node."""
@@ -101,7 +109,7 @@ class ViewHistory:
         mine = (not started, moving, *order(self.device(None), self._settings))
         found: list[Participant] = []
         for key, advert in sorted(self._adverts.items()):
-            device = replace(Participant.of(advert), layers=self._loading(key, now) or advert.layers)
+            device = replace(Participant.of(advert), layers=self._loading(key, now) or advert.offer.layers)
             claim = claimed.get(key)
             if claim is not None:
                 theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
@@ -434,7 +442,7 @@ class Elector:
         return [SendClaim(self._my_claim(task.layers, task.progress, moving=task.move is not None))]
 
     def _my_claim(self, layers: LayerRange | None, progress: float = 0.0, *, moving: bool = False) -> Claim:
-        generation = self._watch.mine.generation if self._watch.mine else 0
+        generation = self._watch.mine.offer.generation if self._watch.mine else 0
         return Claim(self.me, self._epoch, generation, self._spec.digest, layers, moving, progress)
 
     def _load(self, task: _Task, *, beside: bool, now: float) -> list[Effect]:

@@ -19,8 +19,9 @@ import trio
 
 from meshd.directory import Directory, Member
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
-from meshd.election.claims import Claim, HoldAnswer, hold_answer_untrusted, hold_request_untrusted
+from meshd.election.claims import Claim
 from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
@@ -106,10 +107,10 @@ class ElectionService:
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """A peer asks whether this node stays. Raises what a damaged question is."""
-        request = hold_request_untrusted(message.head)
+        request = HoldRequest.read_untrusted(message)
         self._carry(self._elector.receive(request, peer, trio.current_time()))
         answer = self._answers.pop(request.ask_id, HoldAnswer(request.ask_id, granted=False))
-        await stream.send(Message(HOLD, answer.wire()))
+        await stream.send(answer.message())
         await stream.end()
 
     # --- what the keeper reports --------------------------------------------------------------------------------------
@@ -162,7 +163,7 @@ class ElectionService:
                     self._keeper.drop(layers)
                 case AskHold(peer, request):
                     if self._nursery is not None:
-                        self._nursery.start_soon(self._ask, peer, Message(HOLD, request.wire()))
+                        self._nursery.start_soon(self._ask, peer, request.message())
                 case AnswerHold(_, answer):
                     self._answers[answer.ask_id] = answer
         if self._elector.taking is None:
@@ -195,7 +196,7 @@ class ElectionService:
                 finally:
                     stream.cancel()
                 if answer is not None:
-                    given = hold_answer_untrusted(answer.head)
+                    given = HoldAnswer.read_untrusted(answer)
                     self._look()  # what was a gap when the question went out may be filled
                     self._carry(self._elector.receive(given, peer, trio.current_time()))
         except MeshdError:
@@ -224,14 +225,14 @@ def taking_part(directory: Directory) -> list[Member]:
 
 def claim_of(advert: Advert) -> Claim:
     """The claim that an advert carries; one without layers withdraws."""
-    loading = advert.loading
+    loading = advert.offer.loading
     return Claim(
         advert.node_id,
         advert.epoch,
-        advert.generation,
-        advert.digest,
+        advert.offer.generation,
+        advert.offer.digest,
         loading.layers if loading is not None else None,
-        moving=advert.layers is not None,
+        moving=advert.offer.layers is not None,
         progress=0.0 if loading is None or loading.stage == "claimed" else max(loading.progress, 0.001),
     )
 

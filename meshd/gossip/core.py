@@ -30,7 +30,7 @@ from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Effect, Event, Exchange, GossipState
 from meshd.gossip.window_detector import WindowDetector
-from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, understands
 
 
 class GossipCore:
@@ -270,7 +270,7 @@ class GossipCore:
         self._enter(now)
         if sender == self.node_id:
             return self._done(now)
-        if not messages.understands(datagram.wire):
+        if not understands(datagram.wire):
             self._asking.foreign(datagram.wire, sender, source, now)
             self._room.effects.append(Changed())
             return self._done(now)

@@ -29,7 +29,7 @@ from meshd.gossip.messages import (
 )
 from meshd.gossip.refutation import LocalAdvert
 from meshd.gossip.state import GossipState
-from meshd.vocabulary import Advert, Endpoint, NodeId
+from meshd.vocabulary import WIRE, Advert, Endpoint, NodeId
 
 
 class PushPull:
@@ -259,7 +259,7 @@ class AdvertRequests:
         return [
             Member(
                 advert=Advert(node_id, node_id[:8], 0, 0, (s.source,), wire=s.wire),
-                incompatible=f"speaks wire version {s.wire}, this node {messages.WIRE}",
+                incompatible=f"speaks wire version {s.wire}, this node {WIRE}",
                 last_heard_s=max(0.0, now - s.heard_at),
                 via=via(s.source),
                 source=s.source,

@@ -16,7 +16,7 @@ from meshd.errors import BadDatagram
 from meshd.gossip import messages
 from meshd.gossip.messages import MAX_JUMP, Accusation, Statement, short_hash
 from meshd.gossip.settings import GossipSettings
-from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
+from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, understands
 
 # --- merging beliefs --------------------------------------------------------------------------------------------------
 # What may be believed of one member, and how beliefs merge.
@@ -189,8 +189,8 @@ class Record:
     @property
     def incompatible(self) -> str | None:
         """Why it is not talked to, if so."""
-        seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else messages.WIRE
-        return None if messages.understands(seen) else f"speaks wire version {seen}, this node {messages.WIRE}"
+        seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else WIRE
+        return None if understands(seen) else f"speaks wire version {seen}, this node {WIRE}"
 
     def endpoints(self) -> list[Endpoint]:
         """Where to reach it: where its packets come from first, then what it advertises."""

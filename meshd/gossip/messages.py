@@ -20,18 +20,38 @@ version further away only the version is read.
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import ipaddress
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any, Final
+from typing import Annotated, Any, Final, TypeVar
 
-import msgpack
+from msgspec import Meta, Raw, Struct, field, structs, to_builtins
 
-from meshd.errors import BadDatagram
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId, is_host, is_node_name
+from meshd.errors import BadDatagram, BadFrame
+from meshd.links import codec
+from meshd.links.codec import (
+    pack,
+)
+from meshd.vocabulary import (
+    MAX_LAYERS,
+    NO_OFFER,
+    WIRE,
+    Advert,
+    Capability,
+    Endpoint,
+    Health,
+    LayerRange,
+    Loading,
+    NodeId,
+    Offer,
+    is_host,
+    is_node_name,
+    understands,
+)
 
 # --- limits -----------------------------------------------------------------------------------------------------------
 # Caps shared by everything that reads gossip bytes, and the one way to unpack them.
@@ -46,57 +66,35 @@ MAX_COUNT: Final = 1 << 48  # epochs and incarnations
 MAX_JUMP: Final = MAX_COUNT // 2  # no incarnation rises so far but one by one
 
 
-def unpack_untrusted(data: bytes, *, limit: int = PAYLOAD_BYTES, array: int = 64) -> Any:
-    """One msgpack value, nothing after it. ``limit`` caps bytes, ``array`` the length of any array."""
+_Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
+_Short = Annotated[int, Meta(ge=0, lt=1 << 16)]
+_Number = Annotated[float, Meta(gt=-1e12, lt=1e12)]
+_Id = Annotated[bytes, Meta(min_length=16, max_length=16)]
+_Word = Annotated[str, Meta(max_length=32)]
+_Label = Annotated[str, Meta(max_length=64)]
+_Text = Annotated[str, Meta(max_length=256)]
+_T = TypeVar("_T")
+
+
+def _unpack(data: bytes, shape: type[_T], limit: int) -> _T:
     if len(data) > limit:
         raise BadDatagram(f"{len(data)} bytes where at most {limit} are allowed")
     try:
-        return msgpack.unpackb(
-            data,
-            strict_map_key=False,
-            max_map_len=32,
-            max_array_len=array,
-            max_str_len=256,
-            max_bin_len=PAYLOAD_BYTES,
-            max_ext_len=0,
-        )
-    except (ValueError, TypeError, msgpack.UnpackException) as error:  # TypeError: a list as a key
-        raise BadDatagram(f"not msgpack: {error}") from None
+        return codec.unpack_untrusted(data, shape)
+    except BadFrame as error:
+        raise BadDatagram(error.message) from None
 
 
-def whole(value: Any, what: str, *, low: int = 0, high: int = MAX_COUNT) -> int:
-    """An integer between ``low`` and ``high`` (bool is not one)."""
-    if type(value) is not int or not low <= value <= high:
-        raise BadDatagram(f"{what} is not a number between {low} and {high}")
-    return value
+def _convert(value: object, shape: type[_T]) -> _T:
+    try:
+        return codec.convert_untrusted(value, shape)
+    except BadFrame as error:
+        raise BadDatagram(error.message) from None
 
 
-def number(value: Any, what: str) -> float:
-    """A finite number of sane size."""
-    if type(value) not in (int, float) or not -1e12 < value < 1e12:
-        raise BadDatagram(f"{what} is not a finite number")
-    return float(value)
-
-
-def text(value: Any, what: str, *, longest: int = 256) -> str:
-    """A text."""
-    if not isinstance(value, str) or len(value) > longest:
-        raise BadDatagram(f"{what} is not a text of at most {longest} characters")
-    return value
-
-
-def raw(value: Any, what: str, *, size: int | None = None) -> bytes:
-    """Bytes, of exactly ``size`` where given."""
-    if not isinstance(value, bytes) or (size is not None and len(value) != size):
-        raise BadDatagram(f"{what} is not {'bytes' if size is None else f'{size} bytes'}")
-    return value
-
-
-def array(value: Any, what: str, *, least: int = 0) -> list[Any]:
-    """A list of at least ``least`` entries; more than a reader knows are a newer version's and ignored."""
-    if not isinstance(value, list) or len(value) < least:
-        raise BadDatagram(f"{what} is not an array of at least {least}")
-    return value
+def _named(numbered: dict[int, Any], shape: type[Struct]) -> dict[str, Any]:
+    """A map whose keys are the positions of the fields in ``shape``, by the names of those fields."""
+    return {name: numbered[key] for key, name in enumerate(shape.__struct_fields__) if key in numbered}
 
 
 # --- adverts ----------------------------------------------------------------------------------------------------------
@@ -104,111 +102,145 @@ def array(value: Any, what: str, *, least: int = 0) -> list[Any]:
 #
 # The blob is a msgpack map with short keys; epoch and incarnation are not in it, they stand in the signed statement that names
 # the blob by hash (`statement.py`), so a refutation need not repeat the advert. Unknown keys are ignored, missing ones take the
-# Advert's defaults. A device with more addresses or models than fit says the first of them: best addresses come first.
+# Advert's defaults. A device with more addresses than fit says the first of them: best addresses come first.
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
 MAX_ADDRESSES: Final = 16
-MAX_MODELS: Final = 16
+
+
+class _Address(Struct, array_like=True):
+    host: Any  # the bytes of an IP address, or a name
+    port: _Short
+
+
+class _Loading(Struct, array_like=True):
+    start: int
+    end: int
+    stage: _Word
+    percent: _Number
+
+
+class _Capability(Struct, array_like=True):
+    device: _Word = "cpu"
+    capacity_mb: _Count = 0
+    layer_us_1: _Count = 0
+    layer_us_64: _Count = 0
+    unused: Any = ()  # keeps its place: released nodes read a list here
+
+
+class _Advert(Struct, omit_defaults=True):
+    name: _Label = field(name="n", default="")
+    addresses: list[_Address] | None = field(name="a", default=None)
+    http: _Address | None = field(name="h", default=None)
+    version: _Label = field(name="v", default="")
+    wire: _Short = field(name="w", default=0)
+    model: _Text = field(name="m", default="")
+    digest: Any = field(name="d", default="")  # bytes where it is hexadecimal
+    dtype: _Word = field(name="t", default="")
+    arith: _Label = field(name="x", default="")
+    num_layers: Annotated[int, Meta(ge=0, le=MAX_LAYERS)] = field(name="L", default=0)
+    layers: LayerRange | None = field(name="r", default=None)
+    generation: _Count = field(name="g", default=0)
+    loading: _Loading | None = field(name="l", default=None)
+    capability: _Capability | None = field(name="c", default=None)
+    entry: bool = field(name="e", default=False)
+    draining: bool = field(name="D", default=False)
+    former: _Id | None = field(name="f", default=None)
+    more: list[_Advert] = field(name="o", default_factory=list)  # further offers, with only the fields of an offer
 
 
 def encode_advert(advert: Advert) -> bytes:
-    """The blob, models and then addresses cut until it fits. The name and the model always fit."""
-    addresses, models = advert.addresses[:MAX_ADDRESSES], advert.capability.models[:MAX_MODELS]
-    while True:
-        trimmed = replace(advert, addresses=addresses, capability=replace(advert.capability, models=models))
-        blob: bytes = msgpack.packb(_map(trimmed))
-        if len(blob) <= ADVERT_BYTES:
-            return blob
-        if models:
-            models = models[:-1]
-        elif len(addresses) > 1:
-            addresses = addresses[:-1]
-        else:
-            raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address and no models")
+    """Encode an advert, dropping addresses from the end until it fits. Raises ValueError if one address is too many."""
+    can = advert.capability
+    addresses = [_pack_endpoint(endpoint) for endpoint in advert.addresses[:MAX_ADDRESSES]]
+    packed = structs.replace(
+        _pack_offer(advert.offer),
+        name=advert.name,
+        addresses=addresses,
+        http=_pack_endpoint(advert.http) if advert.http else None,
+        version=advert.version,
+        wire=advert.wire,
+        capability=_Capability(can.device, can.capacity_mb, _micro(can.layer_ms_1), _micro(can.layer_ms_64)),
+        entry=advert.entry,
+        draining=advert.draining,
+        former=bytes.fromhex(advert.former) if advert.former else None,
+        more=[_pack_offer(offer) for offer in advert.offers[1:]],
+    )
+    # As a dict: a struct with this many fields always takes the long map header.
+    while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES:
+        if len(addresses) <= 1:
+            raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address")
+        addresses.pop()
+    return blob
 
 
 def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int) -> Advert:
-    """The advert of a blob under the identity its statement names. Raises BadDatagram."""
-    m = unpack_untrusted(blob, limit=ADVERT_BYTES)
-    if not isinstance(m, dict):
-        raise BadDatagram("advert is not a map")
-    name = text(m.get("n", ""), "name")
-    if not is_node_name(name):
-        raise BadDatagram(f"{name!r} is not a node name")
+    """Decode an advert under the identity that its statement names. Raises BadDatagram."""
+    read = _unpack(blob, _Advert, ADVERT_BYTES)
+    if not is_node_name(read.name):
+        raise BadDatagram(f"{read.name!r} is not a node name")
+    can = read.capability or _Capability()
     return Advert(
         node_id=node_id,
-        name=name,
+        name=read.name,
         epoch=epoch,
         incarnation=incarnation,
-        addresses=tuple(_endpoint(a) for a in array(m.get("a", []), "addresses")[:MAX_ADDRESSES]),
-        http=_endpoint(m["h"]) if m.get("h") is not None else None,
-        version=text(m.get("v", ""), "version", longest=64),
-        wire=whole(m.get("w", 1), "wire version", high=1 << 16),
-        model=text(m.get("m", ""), "model"),
-        digest=_digest(m.get("d", "")),
-        dtype=text(m.get("t", ""), "dtype", longest=32),
-        arith=text(m.get("x", ""), "arith", longest=64),
-        num_layers=whole(m.get("L", 0), "num_layers", high=1 << 20),
-        layers=_layers(m.get("r")),
-        generation=whole(m.get("g", 0), "generation"),
-        loading=_loading(m.get("l")),
-        capability=_capability(m.get("c")),
-        entry=m.get("e", False) is True,
-        draining=m.get("D", False) is True,
-        former=NodeId(raw(m["f"], "former id", size=16).hex()) if "f" in m else None,
+        addresses=tuple(_endpoint(address) for address in (read.addresses or ())[:MAX_ADDRESSES]),
+        http=_endpoint(read.http) if read.http else None,
+        version=read.version,
+        wire=read.wire or 1,
+        offers=tuple(offer for offer in map(_offer, (read, *read.more)) if offer != NO_OFFER),
+        capability=Capability(can.device, can.capacity_mb, can.layer_us_1 / 1000, can.layer_us_64 / 1000),
+        entry=read.entry,
+        draining=read.draining,
+        former=NodeId(read.former.hex()) if read.former else None,
     )
 
 
-def _map(a: Advert) -> dict[str, Any]:
-    c = a.capability
-    full: dict[str, Any] = {
-        "n": a.name,
-        "a": [_pack_endpoint(e) for e in a.addresses],
-        "h": _pack_endpoint(a.http) if a.http else None,
-        "v": a.version,
-        "w": a.wire,
-        "m": a.model,
-        "d": _pack_digest(a.digest),
-        "t": a.dtype,
-        "x": a.arith,
-        "L": a.num_layers,
-        "r": a.layers.json() if a.layers else None,
-        "g": a.generation,
-        "l": [*a.loading.layers.json(), a.loading.stage, round(a.loading.progress * 100)] if a.loading else None,
-        "c": [
-            c.device,
-            c.capacity_mb,
-            _micro(c.layer_ms_1),
-            _micro(c.layer_ms_64),
-            [_pack_digest(d) for d in c.models],
-        ],
-        "e": a.entry,
-        "D": a.draining,
-        "f": bytes.fromhex(a.former) if a.former else None,
-    }
-    return {key: value for key, value in full.items() if value not in (None, "", False)}
+def _pack_offer(offer: Offer) -> _Advert:
+    load = offer.loading
+    return _Advert(
+        model=offer.model,
+        digest=_pack_digest(offer.digest),
+        dtype=offer.dtype,
+        arith=offer.arith,
+        num_layers=offer.num_layers,
+        layers=offer.layers,
+        generation=offer.generation,
+        loading=_Loading(load.layers.start, load.layers.end, load.stage, round(load.progress * 100)) if load else None,
+    )
+
+
+def _offer(read: _Advert) -> Offer:
+    digest = read.digest.hex() if isinstance(read.digest, bytes) else _convert(read.digest, _Text)
+    loading = None
+    if load := read.loading:
+        loading = Loading(
+            _convert((load.start, load.end), LayerRange), load.stage, max(0.0, min(1.0, load.percent / 100))
+        )
+    return Offer(read.model, digest, read.dtype, read.arith, read.num_layers, read.layers, read.generation, loading)
 
 
 def _micro(ms: float) -> int:
     return max(0, min(0xFFFFFFFF, round(ms * 1000)))
 
 
-def _pack_endpoint(endpoint: Endpoint) -> list[Any]:
+def _pack_endpoint(endpoint: Endpoint) -> _Address:
     try:
-        return [ipaddress.ip_address(endpoint.host).packed, endpoint.port]
+        return _Address(ipaddress.ip_address(endpoint.host).packed, endpoint.port)
     except ValueError:
-        return [endpoint.host, endpoint.port]
+        return _Address(endpoint.host, endpoint.port)
 
 
-def _endpoint(value: Any) -> Endpoint:
-    host, port = array(value, "address", least=2)[:2]
+def _endpoint(address: _Address) -> Endpoint:
+    host = address.host
     if isinstance(host, bytes):
         if len(host) not in (4, 16):
             raise BadDatagram("an address has 4 or 16 bytes")
         host = str(ipaddress.ip_address(host))
-    if not is_host(text(host, "host")):
+    if not is_host(_convert(host, _Text)):
         raise BadDatagram(f"{host!r} is not a host")
-    return Endpoint(host, whole(port, "port", low=0, high=65535))
+    return Endpoint(host, address.port)
 
 
 def _pack_digest(digest: str) -> str | bytes:
@@ -218,43 +250,6 @@ def _pack_digest(digest: str) -> str | bytes:
     except ValueError:
         return digest
     return packed if packed and packed.hex() == digest else digest
-
-
-def _digest(value: Any) -> str:
-    return raw(value, "digest").hex() if isinstance(value, bytes) else text(value, "digest", longest=128)
-
-
-def _layers(value: Any) -> LayerRange | None:
-    if value is None:
-        return None
-    start, end = (whole(v, "layer", high=1 << 20) for v in array(value, "layers", least=2)[:2])
-    if start >= end:
-        raise BadDatagram(f"{start}..{end} is not a layer range")
-    return LayerRange(start, end)
-
-
-def _loading(value: Any) -> Loading | None:
-    if value is None:
-        return None
-    start, end, stage, percent = array(value, "loading", least=4)[:4]
-    layers = _layers([start, end])
-    assert layers is not None  # noqa: S101 - a list never decodes to None
-    return Loading(layers, text(stage, "stage", longest=32), max(0.0, min(1.0, number(percent, "progress") / 100)))
-
-
-def _capability(value: Any) -> Capability:
-    if value is None:
-        return Capability()
-    entries = array(value, "capability")[:5]
-    defaults: list[Any] = ["cpu", 0, 0, 0, []]
-    device, capacity, one, sixty_four, models = entries + defaults[len(entries) :]
-    return Capability(
-        device=text(device, "device", longest=32),
-        capacity_mb=whole(capacity, "capacity"),
-        layer_ms_1=whole(one, "layer_ms") / 1000,
-        layer_ms_64=whole(sixty_four, "layer_ms") / 1000,
-        models=tuple(_digest(d) for d in array(models, "models")[:MAX_MODELS]),
-    )
 
 
 # --- signed statements ------------------------------------------------------------------------------------------------
@@ -296,26 +291,34 @@ class Statement:
 
 def make(node_id: NodeId, epoch: int, incarnation: int, advert_hash: bytes, *, left: bool, sign: Sign) -> Statement:
     """Sign a new statement of our own."""
-    body: bytes = msgpack.packb([bytes.fromhex(node_id), epoch, incarnation, advert_hash, left])
-    encoded: bytes = msgpack.packb([body, sign(body)])
+    body: bytes = pack([bytes.fromhex(node_id), epoch, incarnation, advert_hash, left])
+    encoded: bytes = pack([body, sign(body)])
     return Statement(node_id, epoch, incarnation, advert_hash, left, encoded, short_hash(encoded))
 
 
+class _Signed(Struct, array_like=True):
+    body: bytes
+    signature: bytes
+
+
+class _Version(Struct, array_like=True):
+    node: _Id
+    epoch: _Count
+    incarnation: _Count
+
+
+class _StatementBody(_Version):
+    advert_hash: Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
+    left: bool
+
+
 def read_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
-    """The statement, and the body and signature that still have to be checked. Raises BadDatagram."""
-    outer = array(unpack_untrusted(encoded, limit=STATEMENT_BYTES), "statement", least=2)
-    body, signature = raw(outer[0], "statement body"), raw(outer[1], "signature")
-    entries = array(unpack_untrusted(body, limit=STATEMENT_BYTES), "statement", least=5)
-    statement = Statement(
-        NodeId(raw(entries[0], "node id", size=16).hex()),
-        whole(entries[1], "epoch"),
-        whole(entries[2], "incarnation"),
-        raw(entries[3], "advert hash", size=HASH_BYTES),
-        entries[4] is True,
-        encoded,
-        short_hash(encoded),
-    )
-    return statement, body, signature
+    """Decode a statement. Also returns its body and signature, which the caller must verify. Raises BadDatagram."""
+    signed = _unpack(encoded, _Signed, STATEMENT_BYTES)
+    read = _unpack(signed.body, _StatementBody, STATEMENT_BYTES)
+    node = NodeId(read.node.hex())
+    statement = Statement(node, read.epoch, read.incarnation, read.advert_hash, read.left, encoded, short_hash(encoded))
+    return statement, signed.body, signed.signature
 
 
 # --- health records ---------------------------------------------------------------------------------------------------
@@ -329,7 +332,31 @@ def read_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
 
 WHO_BYTES: Final = 6
 _AC_KNOWN, _ON_AC, _JAMMED = 1, 2, 4
-_DEFAULTS: Final = [0.0] * 8 + [-1.0, 0.0, -1000.0]
+
+
+class _Health(Struct, array_like=True):
+    """The entries that every version sends. They hold the fields of `Health` up to ``jammed``."""
+
+    who: Annotated[bytes, Meta(min_length=WHO_BYTES, max_length=WHO_BYTES)]
+    age: Annotated[float, Meta(ge=0, lt=1e12)]
+    ram_free_mb: _Number = 0
+    ram_total_mb: _Number = 0
+    load1: _Number = 0
+    in_flight: _Number = 0
+    queue_depth: _Number = 0
+    tokens_per_s: _Number = 0
+    kv_used_mb: _Number = 0
+    kv_total_mb: _Number = 0
+    battery_pct: _Number = -1
+    flags: _Number = 0
+    temp_c: _Number = -1000
+
+
+_FIXED: Final = len(_Health.__struct_fields__)
+_NAMES: Final = [each.name for each in dataclasses.fields(Health)]
+_APPENDED: Final = _NAMES[_NAMES.index("jammed") + 1 :]  # later fields of `Health` travel as they are, in order
+_Appended = list[Annotated[int, Meta(gt=-(10**12), lt=10**12)] | _Number | bool | None]
+HEALTH_BYTES: Final = 52 + 10 * len(_APPENDED)  # the longest record
 
 
 @dataclass(frozen=True, slots=True)
@@ -354,11 +381,11 @@ def encode_health(node_id: NodeId, health: Health, age_s: float) -> bytes:
 def head(node_id: NodeId, age_s: float) -> bytes:
     """The part that changes with every sending: array header, owner and age."""
     age = min(255, math.ceil(max(0.0, age_s) * 10 - 1e-6))
-    return b"\x9d\xc4\x06" + who(node_id) + (bytes([age]) if age < 128 else bytes([0xCC, age]))
+    return _array_head(_FIXED + len(_APPENDED)) + pack(who(node_id)) + pack(age)
 
 
 def body(health: Health) -> bytes:
-    """The eleven entries after owner and age, packed once a sample."""
+    """The entries after owner and age, packed once a sample."""
     flags = (_AC_KNOWN if health.on_ac is not None else 0) | (_ON_AC if health.on_ac else 0)
     entries = (
         _count(health.ram_free_mb),
@@ -372,37 +399,32 @@ def body(health: Health) -> bytes:
         -1 if health.battery_pct is None else max(0, min(100, health.battery_pct)),
         flags | (_JAMMED if health.jammed else 0),
         -1000 if health.temp_c is None else round(max(-99.0, min(200.0, health.temp_c))),
+        *(getattr(health, name) for name in _APPENDED),
     )
-    return b"".join(msgpack.packb(entry) for entry in entries)
+    return b"".join(pack(entry) for entry in entries)
 
 
-def health_untrusted(value: Any) -> HealthRecord:
-    """The record of an unpacked array. Raises BadDatagram."""
-    entries = array(value, "health", least=2)
-    numbers = [number(entry, "health entry") for entry in entries[2:13]]
-    numbers += _DEFAULTS[len(numbers) :]
-    flags = int(numbers[9]) if numbers[9] >= 0 else 0
-    age = number(entries[1], "health age") / 10
-    if age < 0:
-        raise BadDatagram("health from the future")
-    return HealthRecord(
-        raw(entries[0], "health owner", size=WHO_BYTES),
-        age,
-        Health(
-            ram_free_mb=int(numbers[0]),
-            ram_total_mb=int(numbers[1]),
-            load1=numbers[2] / 100,
-            in_flight=int(numbers[3]),
-            queue_depth=int(numbers[4]),
-            tokens_per_s=numbers[5] / 10,
-            kv_used_mb=int(numbers[6]),
-            kv_total_mb=int(numbers[7]),
-            battery_pct=int(numbers[8]) if numbers[8] >= 0 else None,
-            on_ac=bool(flags & _ON_AC) if flags & _AC_KNOWN else None,
-            temp_c=numbers[10] if numbers[10] > -1000 else None,
-            jammed=bool(flags & _JAMMED),
-        ),
-    )
+def health_untrusted(entries: list[Any]) -> HealthRecord:
+    """Decode the entries of a health record. Raises BadDatagram."""
+    read = _convert(entries, _Health)
+    flags = max(0, int(read.flags))
+    values = {
+        "ram_free_mb": int(read.ram_free_mb),
+        "ram_total_mb": int(read.ram_total_mb),
+        "load1": read.load1 / 100,
+        "in_flight": int(read.in_flight),
+        "queue_depth": int(read.queue_depth),
+        "tokens_per_s": read.tokens_per_s / 10,
+        "kv_used_mb": int(read.kv_used_mb),
+        "kv_total_mb": int(read.kv_total_mb),
+        "battery_pct": int(read.battery_pct) if read.battery_pct >= 0 else None,
+        "on_ac": bool(flags & _ON_AC) if flags & _AC_KNOWN else None,
+        "temp_c": read.temp_c if read.temp_c > -1000 else None,
+        "jammed": bool(flags & _JAMMED),
+    }
+    if appended := entries[_FIXED : _FIXED + len(_APPENDED)]:
+        values.update(zip(_APPENDED, _convert(appended, _Appended), strict=False))
+    return HealthRecord(read.who, read.age / 10, _convert(values, Health))
 
 
 def _count(value: float) -> int:
@@ -412,7 +434,6 @@ def _count(value: float) -> int:
 
 # --- datagrams --------------------------------------------------------------------------------------------------------
 
-WIRE: Final = 1
 MAX_WANTS: Final = 32
 
 
@@ -439,12 +460,11 @@ class Tag(IntEnum):
     JAM = 4
 
 
-@dataclass(frozen=True, slots=True)
-class SignedAdvert:
+class SignedAdvert(Struct, frozen=True, array_like=True):
     """A statement (unchecked), with its advert where the sender thought it new."""
 
-    statement: bytes
-    advert: bytes | None = None
+    statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
+    advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -483,23 +503,16 @@ class Datagram:
     round: int | None = None
 
 
-def understands(wire: int) -> bool:
-    """This version, the one before and the one after."""
-    return abs(wire - WIRE) <= 1
-
-
 def pack_word(word: SignedAdvert) -> bytes:
     """A statement, with its advert if there is one, as a rumour."""
     body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
-    packed: bytes = msgpack.packb(body)
-    return packed
+    return pack(body)
 
 
 def pack_accusation(a: Accusation) -> bytes:
     """An accusation as a rumour."""
     tag = Tag.DEAD if a.dead else Tag.SUSPECT
-    packed: bytes = msgpack.packb([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
-    return packed
+    return pack([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
 
 
 def pack_jam(record: bytes) -> bytes:
@@ -519,87 +532,87 @@ def assemble(
     round_: int | None = None,
 ) -> bytes:
     """A payload from packed parts. Whoever chooses the parts keeps them below `PAYLOAD_BYTES`."""
-    fields = [b"\x00", _pack(WIRE), b"\x01", _pack(int(kind)), b"\x02", _pack(seq), b"\x03", _pack(digest)]
+    fields = [b"\x00", pack(WIRE), b"\x01", pack(int(kind)), b"\x02", pack(seq), b"\x03", pack(digest)]
     if rumours:
         fields += [b"\x04", _array_head(len(rumours)), *rumours]
     if health:
         fields += [b"\x05", _array_head(len(health)), *health]
     if subject is not None:
-        fields += [b"\x06", _pack(bytes.fromhex(subject))]
+        fields += [b"\x06", pack(bytes.fromhex(subject))]
     if wants:
-        fields += [b"\x07", _pack([bytes.fromhex(node) for node in wants[:MAX_WANTS]])]
+        fields += [b"\x07", pack([bytes.fromhex(node) for node in wants[:MAX_WANTS]])]
     if round_ is not None:
-        fields += [b"\x08", _pack(round_)]
+        fields += [b"\x08", pack(round_)]
     count = 4 + bool(rumours) + bool(health) + (subject is not None) + bool(wants) + (round_ is not None)
     return bytes((0x80 | count,)) + b"".join(fields)
 
 
-def datagram_untrusted(data: bytes) -> Datagram:
-    """Read a payload. Raises BadDatagram."""
-    m = unpack_untrusted(data)
-    if not isinstance(m, dict):
-        raise BadDatagram("payload is not a map")
-    wire = whole(m.get(0), "wire version", high=1 << 16)
-    if not understands(wire):
-        return Datagram(wire, Kind.NONE)
-    kind = whole(m.get(1, 0), "kind", high=1 << 16)
-    subject = m.get(6)
-    return Datagram(
-        wire,
-        Kind(kind) if kind in _KINDS else Kind.NONE,
-        whole(m.get(2, 0), "sequence", high=1 << 64),
-        raw(m.get(3, b""), "digest") if m.get(3, b"") == b"" else raw(m[3], "digest", size=HASH_BYTES),
-        read_rumours_untrusted(m.get(4, [])),
-        tuple(health_untrusted(entry) for entry in array(m.get(5, []), "health")),
-        None if subject is None else NodeId(raw(subject, "subject", size=16).hex()),
-        tuple(NodeId(raw(w, "wanted id", size=16).hex()) for w in array(m.get(7, []), "wants")[:MAX_WANTS]),
-        None if m.get(8) is None else whole(m[8], "round", high=(1 << 16) - 1),
-    )
+class _Datagram(Struct):
+    """The position of a field is its key."""
+
+    wire: _Short
+    kind: _Short = 0
+    seq: Annotated[int, Meta(ge=0)] = 0
+    digest: bytes = b""
+    rumours: tuple[Annotated[list[Any], Meta(min_length=1)], ...] = ()
+    health: tuple[list[Any], ...] = ()
+    subject: _Id | None = None
+    wants: tuple[_Id, ...] = ()
+    round: _Short | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.digest) not in (0, HASH_BYTES):
+            raise ValueError(f"digest: expected {HASH_BYTES} bytes")
 
 
-def read_rumours_untrusted(value: Any) -> tuple[Rumour, ...]:
-    """Every rumour of a kind we know. Raises BadDatagram."""
-    read = (_rumour(array(entry, "rumour", least=1)) for entry in array(value, "rumours"))
-    return tuple(rumour for rumour in read if rumour is not None)
+class _Accusation(_Version):
+    accuser: _Id
+
+
+class _Jam(Struct, array_like=True):
+    health: list[Any]
 
 
 _KINDS: Final = frozenset(Kind)
 
 
-def _rumour(entry: list[Any]) -> Rumour | None:
-    match entry[0]:
+def datagram_untrusted(data: bytes) -> Datagram:
+    """Decode a payload. Raises BadDatagram."""
+    numbered = _unpack(data, dict, PAYLOAD_BYTES)
+    wire = _convert(numbered.get(0), _Short)
+    if not understands(wire):
+        return Datagram(wire, Kind.NONE)
+    read = _convert(_named(numbered, _Datagram), _Datagram)
+    return Datagram(
+        wire,
+        Kind(read.kind) if read.kind in _KINDS else Kind.NONE,
+        read.seq,
+        read.digest,
+        tuple(rumour for rumour in map(_rumour, read.rumours) if rumour is not None),
+        tuple(map(health_untrusted, read.health)),
+        NodeId(read.subject.hex()) if read.subject else None,
+        tuple(NodeId(node.hex()) for node in read.wants[:MAX_WANTS]),
+        read.round,
+    )
+
+
+def _rumour(entries: list[Any]) -> Rumour | None:
+    tag, *rest = entries
+    match tag:
         case Tag.STATEMENT:
-            return _word(array(entry, "statement", least=2))
+            return _convert(rest, SignedAdvert)
         case Tag.SUSPECT | Tag.DEAD:
-            _, subject, epoch, incarnation, accuser = array(entry, "accusation", least=5)[:5]
-            return Accusation(
-                NodeId(raw(subject, "accused", size=16).hex()),
-                whole(epoch, "epoch"),
-                whole(incarnation, "incarnation"),
-                NodeId(raw(accuser, "accuser", size=16).hex()),
-                dead=entry[0] == Tag.DEAD,
-            )
+            read = _convert(rest, _Accusation)
+            subject, accuser = NodeId(read.node.hex()), NodeId(read.accuser.hex())
+            return Accusation(subject, read.epoch, read.incarnation, accuser, dead=tag == Tag.DEAD)
         case Tag.JAM:
-            return Jam(health_untrusted(array(entry, "jam", least=2)[1]))
+            return Jam(health_untrusted(_convert(rest, _Jam).health))
         case _:
             return None
 
 
-def _word(entry: list[Any]) -> SignedAdvert:
-    statement = raw(entry[1], "statement")
-    advert = raw(entry[2], "advert") if len(entry) > 2 and entry[2] is not None else None
-    if len(statement) > STATEMENT_BYTES or (advert is not None and len(advert) > ADVERT_BYTES):
-        raise BadDatagram("a statement or advert above its size")
-    return SignedAdvert(statement, advert)
-
-
 def _array_head(length: int) -> bytes:
     return bytes((0x90 | length,)) if length < 16 else bytes((0xDC, length >> 8, length & 255))
-
-
-def _pack(value: Any) -> bytes:
-    packed: bytes = msgpack.packb(value)
-    return packed
 
 
 # --- push-pull --------------------------------------------------------------------------------------------------------
@@ -616,6 +629,7 @@ def _pack(value: Any) -> bytes:
 # ignored.
 
 MAX_ENTRIES: Final = 4096
+_RawFields = Annotated[dict[int, Raw], Meta(max_length=32)]
 
 
 class ExchangeStep(IntEnum):
@@ -657,41 +671,30 @@ def encode_exchange(message: ExchangeMessage) -> bytes:
         4: [bytes.fromhex(node) for node in message.wants],
         5: [[bytes.fromhex(e.node_id), *e.version] for e in message.entries],
     }
-    packed: bytes = msgpack.packb({key: value for key, value in fields.items() if value})
-    return packed
+    return pack({key: value for key, value in fields.items() if value})
+
+
+class _Exchange(Struct):
+    """The position of a field is its key."""
+
+    step: ExchangeStep
+    words: Annotated[tuple[SignedAdvert, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    fingerprint: Annotated[bytes, Meta(max_length=PAYLOAD_BYTES)] = b""
+    accusations: Annotated[tuple[_Version, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    wants: Annotated[tuple[_Id, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    entries: Annotated[tuple[_Version, ...], Meta(max_length=MAX_ENTRIES)] = ()
 
 
 def exchange_untrusted(data: bytes, sender: NodeId) -> ExchangeMessage:
-    """Read a message; accusations in it are ``sender``'s. Raises BadDatagram."""
-    m = unpack_untrusted(data, limit=EXCHANGE_BYTES, array=MAX_ENTRIES)
-    if not isinstance(m, dict) or m.get(0) not in tuple(ExchangeStep):
-        raise BadDatagram("not a push-pull message")
+    """Decode a push-pull message; its accusations count as those of ``sender``. Raises BadDatagram."""
+    # Values stay encoded until their bounds are known: megabytes of empty arrays would take sixty times their size.
+    numbered = _unpack(data, _RawFields, EXCHANGE_BYTES)
+    read = _unpack(pack(_named(numbered, _Exchange)), _Exchange, 2 * EXCHANGE_BYTES)
     return ExchangeMessage(
-        ExchangeStep(m[0]),
-        tuple(_exchanged_advert(w) for w in array(m.get(1, []), "words")),
-        raw(m.get(2, b""), "fingerprint"),
-        tuple(_entry(e) for e in array(m.get(5, []), "entries")),
-        tuple(_accusation(a, sender) for a in array(m.get(3, []), "accusations")),
-        tuple(NodeId(raw(w, "wanted id", size=16).hex()) for w in array(m.get(4, []), "wants")),
+        read.step,
+        read.words,
+        read.fingerprint,
+        tuple(DigestEntry(NodeId(e.node.hex()), (e.epoch, e.incarnation)) for e in read.entries),
+        tuple(Accusation(NodeId(a.node.hex()), a.epoch, a.incarnation, sender) for a in read.accusations),
+        tuple(NodeId(node.hex()) for node in read.wants),
     )
-
-
-def _exchanged_advert(value: Any) -> SignedAdvert:
-    statement, advert = array(value, "word", least=2)[:2]
-    if len(raw(statement, "statement")) > STATEMENT_BYTES:
-        raise BadDatagram("a statement above its size")
-    if advert is not None and len(raw(advert, "advert")) > ADVERT_BYTES:
-        raise BadDatagram("an advert above its size")
-    return SignedAdvert(statement, advert)
-
-
-def _entry(value: Any) -> DigestEntry:
-    node, epoch, incarnation = array(value, "entry", least=3)[:3]
-    version = (whole(epoch, "epoch"), whole(incarnation, "incarnation"))
-    return DigestEntry(NodeId(raw(node, "node id", size=16).hex()), version)
-
-
-def _accusation(value: Any, sender: NodeId) -> Accusation:
-    node, epoch, incarnation = array(value, "accusation", least=3)[:3]
-    subject = NodeId(raw(node, "accused", size=16).hex())
-    return Accusation(subject, whole(epoch, "epoch"), whole(incarnation, "incarnation"), sender)

@@ -94,9 +94,8 @@ class LocalAdvert:
 
 
 def _but_for_progress(advert: Advert) -> Advert:
-    if advert.loading is None:
-        return advert
-    return replace(advert, loading=replace(advert.loading, progress=0.0))
+    offers = (replace(offer, loading=offer.loading and replace(offer.loading, progress=0.0)) for offer in advert.offers)
+    return replace(advert, offers=tuple(offers))
 
 
 # --- refutation -------------------------------------------------------------------------------------------------------

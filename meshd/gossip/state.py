@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from meshd.gossip import messages
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages import PAYLOAD_BYTES, Kind, SignedAdvert, Statement
+from meshd.gossip.messages import HEALTH_BYTES, PAYLOAD_BYTES, Kind, SignedAdvert, Statement
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import Endpoint, Health, NodeId
 
@@ -326,7 +326,6 @@ def _later(a: int, b: int) -> bool:
 TimerKey = tuple[str, object]
 
 _HEAD_BYTES: Final = 48  # map head, version, kind, sequence, digest, subject, two array heads
-_HEALTH_BYTES: Final = 52  # the longest record
 
 
 class GossipState:
@@ -464,11 +463,11 @@ class GossipState:
         rumours = list(first)
         if riders:
             limit = self.settings.transmissions(self.members)
-            rumours += self.rumours.take(room - _HEALTH_BYTES, limit)
+            rumours += self.rumours.take(room - HEALTH_BYTES, limit)
             room -= sum(map(len, rumours[len(first) :]))
         health: list[bytes] = []
         if kind in (Kind.PING, Kind.ACK, Kind.BEAT) and (own := self.own_health(now)) is not None:
-            health = [own, *self._others_health(min(others, (room - _HEALTH_BYTES) // _HEALTH_BYTES), now, receiver)]
+            health = [own, *self._others_health(min(others, (room - HEALTH_BYTES) // HEALTH_BYTES), now, receiver)]
         payload = messages.assemble(
             kind,
             seq=seq,

@@ -12,29 +12,45 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Protocol, cast, runtime_checkable
+from typing import Annotated, Final, Protocol, cast, runtime_checkable
+
+from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.links.codec import (
+    Amount,
+    Count,
+    Finite,
+    Packed,
+    Position,
+    Size,
+    TokenId,
+)
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
+MAX_TOP: Final = 20  # alternatives of a token
 
-@dataclass(frozen=True, slots=True)
-class Sampling:
+SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
+_Share = Annotated[float, Meta(ge=0, le=1)]
+_Penalty = Annotated[float, Meta(ge=-100, le=100)]
+
+
+class Sampling(Struct, frozen=True, array_like=True):
     """How the exit draws a token. Keyed by (seed, absolute position), so a replay or another replica draws the same.
 
     ``temperature`` 0 is greedy: the lowest id among the largest logits. ``top_k`` 0 and ``top_p`` 1 are off. ``logprobs`` is
     how many alternatives to return (None: no logprobs at all).
     """
 
-    temperature: float = 0.0
-    top_p: float = 1.0
-    top_k: int = 0
-    min_p: float = 0.0
+    temperature: Annotated[float, Meta(ge=0, le=100)] = 0.0
+    top_p: _Share = 1.0
+    top_k: Annotated[int, Meta(ge=0, le=1 << 31)] = 0
+    min_p: _Share = 0.0
     seed: int = 0
-    presence_penalty: float = 0.0
-    frequency_penalty: float = 0.0
-    repetition_penalty: float = 1.0
-    logprobs: int | None = None
+    presence_penalty: _Penalty = 0.0
+    frequency_penalty: _Penalty = 0.0
+    repetition_penalty: Annotated[float, Meta(ge=1e-3, le=1e3)] = 1.0
+    logprobs: Annotated[int, Meta(ge=0, le=MAX_TOP)] | None = None
 
     @property
     def needs_history(self) -> bool:
@@ -42,20 +58,18 @@ class Sampling:
         return self.presence_penalty != 0.0 or self.frequency_penalty != 0.0 or self.repetition_penalty != 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(Struct, frozen=True, array_like=True):
     """One drawn token: the id for absolute position ``position``, with the greedy id and its logit beside it."""
 
-    position: int
-    token: int
-    argmax: int
-    logit: float
-    logprob: float | None = None
-    top: tuple[tuple[int, float], ...] = ()
+    position: Position
+    token: TokenId
+    argmax: TokenId
+    logit: Finite
+    logprob: Finite | None = None
+    top: Annotated[tuple[tuple[TokenId, Finite], ...], Meta(max_length=MAX_TOP)] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
+class Run(Packed, frozen=True):
     """One step of one session through ``layers``.
 
     ``rows`` holds positions ``[start, start + n)``. ``emit`` trailing rows come back (0: only fill the state). The session is
@@ -66,40 +80,52 @@ class Run:
     the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`.
     """
 
-    session: SessionId
+    KIND = "run"
+
+    session: SessionName
     layers: LayerRange
-    start: int
-    n: int
-    emit: int
-    prompt_len: int
+    start: Position
+    n: Position
+    emit: Position
+    prompt_len: Position
     rows: bytes
-    reserve_tokens: int = 0
+    reserve_tokens: Position = 0
     sampling: Sampling | None = None
-    history: tuple[int, ...] = ()
+    history: tuple[TokenId, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.emit > self.n:
+            raise ValueError("emit: more than the run has rows")
 
 
-@dataclass(frozen=True, slots=True)
-class Opening:
+class Opening(Packed, frozen=True):
     """A session's prompt, told before its rows: ``ids`` (int32 little-endian) whatever ``layers`` are, for a range in the middle
     sees no ids in its rows and must not take anybody's word for what was computed from them. What is kept of prompts never
     passes from one ``tenant`` to another. ``reserve_tokens`` as in the first run."""
 
-    session: SessionId
+    KIND = "open"
+
+    session: SessionName
     layers: LayerRange
     tenant: str
     ids: bytes
-    reserve_tokens: int
+    reserve_tokens: Position
+
+    def __post_init__(self) -> None:
+        if len(self.ids) % 4:
+            raise ValueError("ids: not a whole number of int32")
 
 
-@dataclass(frozen=True, slots=True)
-class Ran:
+class Ran(Packed, frozen=True):
     """What a run made: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting."""
+
+    KIND = "ran"
 
     rows: bytes = b""
     choices: tuple[Choice, ...] = ()
-    compute_ms: float = 0.0
-    queue_ms: float = 0.0
-    batch: int = 1
+    compute_ms: Amount = 0.0
+    queue_ms: Amount = 0.0
+    batch: Count = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,16 +148,16 @@ class EngineInfo:
 class EngineHealth:
     """``tick`` moves while the worker lives; ``busy_ms`` is the age of what it computes now (0: idle)."""
 
-    tick: int = 0
-    busy_ms: float = 0.0
-    queue_depth: int = 0
-    sessions: int = 0
-    kv_used_bytes: int = 0
-    kv_total_bytes: int = 0
-    tokens_per_s: float = 0.0
+    tick: Size = 0
+    busy_ms: Amount = 0.0
+    queue_depth: Size = 0
+    sessions: Size = 0
+    kv_used_bytes: Size = 0
+    kv_total_bytes: Size = 0
+    tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
-    counters: dict[str, int] = field(default_factory=dict)
+    counters: dict[str, Size] = field(default_factory=dict)
 
 
 class Engine(Protocol):

@@ -23,6 +23,10 @@ from meshd.errors import (
     StreamCancelled,
     WrongPeer,
 )
+from meshd.links.codec import (
+    Count,
+    convert_untrusted,
+)
 from meshd.links.frame import MAX_ARRAY, Err
 from meshd.vocabulary import LayerRange
 
@@ -46,7 +50,7 @@ def from_err(err: Err) -> MeshdError:
     rebuild = _REBUILD.get(known)
     try:
         return rebuild(err.message, err.detail) if rebuild else known(err.message, param=_param(err.detail))
-    except (KeyError, TypeError, ValueError):
+    except (KeyError, TypeError, ValueError, BadFrame):
         return PeerError(err.message)
 
 
@@ -74,15 +78,12 @@ def _param(detail: Mapping[str, Any]) -> str | None:
 
 
 def _need_rows(_message: str, detail: Mapping[str, Any]) -> MeshdError:
-    have = detail["have"]
-    if type(have) is not int or have < 0:
-        raise ValueError(have)
-    return NeedRows(have)
+    return NeedRows(convert_untrusted(detail["have"], Count))
 
 
 def _range_not_held(message: str, detail: Mapping[str, Any]) -> MeshdError:
     held = detail.get("held")
-    return RangeNotHeld(message, held=None if held is None else _layers(held))
+    return RangeNotHeld(message, held=None if held is None else convert_untrusted(held, LayerRange))
 
 
 def _busy(message: str, detail: Mapping[str, Any]) -> MeshdError:
@@ -91,20 +92,13 @@ def _busy(message: str, detail: Mapping[str, Any]) -> MeshdError:
 
 def _stage_unavailable(message: str, detail: Mapping[str, Any]) -> MeshdError:
     error = StageUnavailable(
-        [_layers(pair) for pair in detail["missing"]],
+        convert_untrusted(detail["missing"], list[LayerRange]),
         pending=detail["pending"] is True,
         retry_after_s=_retry_after_s(detail),
     )
     error.message = message
     error.args = (message,)
     return error
-
-
-def _layers(pair: Any) -> LayerRange:
-    start, end = pair
-    if type(start) is not int or type(end) is not int:
-        raise TypeError(pair)
-    return LayerRange(start, end)
 
 
 def _retry_after_s(detail: Mapping[str, Any]) -> float:

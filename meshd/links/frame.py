@@ -14,13 +14,19 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import msgpack
+from msgspec import Struct, field, structs
 
 from meshd.errors import BadFrame
+from meshd.links.codec import (
+    pack,
+    unpack_untrusted,
+)
 from meshd.links.interface import Message
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 MAX_HEAD_BYTES: Final = 16 << 10
 MAX_DATA_BYTES: Final = 64 << 10
@@ -41,49 +47,46 @@ PREFIX_BYTES: Final = _PREFIX.size
 Buffer = bytes | bytearray | memoryview
 
 
-@dataclass(frozen=True, slots=True)
-class Head:
+class Head(Struct, frozen=True):  # noqa: PLW1641  # holds a map
     """Begins a message (the first one opens the stream); ``body_bytes`` of DATA follow. ``packed`` is what goes on the wire."""
 
     stream: int
     kind: str
     head: Mapping[str, Any]
     body_bytes: int
-    packed: bytes = field(repr=False, compare=False, default=b"")
+    packed: bytes = b""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Head) and structs.astuple(self)[:-1] == structs.astuple(other)[:-1]
 
 
-@dataclass(frozen=True, slots=True)
-class Data:
+class Data(Struct, frozen=True):
     """The next piece of the message's body; never empty."""
 
     stream: int
     payload: bytes | memoryview
 
 
-@dataclass(frozen=True, slots=True)
-class Fin:
+class Fin(Struct, frozen=True):
     """No more messages from this side."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
-class Window:
+class Window(Struct, frozen=True):
     """``credit_bytes`` more may be sent on the stream."""
 
     stream: int
     credit_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class Cancel:
+class Cancel(Struct, frozen=True):
     """Stop: nobody reads this stream any more."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
-class Err:
+class Err(Struct, frozen=True):
     """The stream ended with an error; ``detail`` is what its class needs beside the message."""
 
     stream: int
@@ -92,23 +95,20 @@ class Err:
     detail: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class Ping:
+class Ping(Struct, frozen=True):
     """Answer with a PONG of the same nonce."""
 
     nonce: int
 
 
-@dataclass(frozen=True, slots=True)
-class Pong:
+class Pong(Struct, frozen=True):
     """The answer to a PING, with the sender's state."""
 
     nonce: int
     state: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class Goaway:
+class Goaway(Struct, frozen=True):
     """The sender opens and takes no more streams and will close."""
 
     reason: str
@@ -130,7 +130,11 @@ _LONGEST: Final = {
     _GOAWAY: MAX_STR_BYTES,
 }
 _LINK_WIDE: Final = frozenset({_PING, _PONG, _GOAWAY})
-_NESTS: Final = frozenset({dict, list})
+_SCALARS: Final = frozenset({int, float, bool, bytes, type(None)})
+_HeadFields = tuple[str, dict[str, Any], int]
+_ErrFields = tuple[str, str, dict[str, Any]]
+_PongState = dict[str, Any]
+_T = TypeVar("_T")
 
 
 def cost_bytes(frame: Head | Data) -> int:
@@ -192,55 +196,42 @@ def _framed(kind: int, stream: int, payload: bytes) -> tuple[bytes]:
 
 def _pack(value: object) -> bytes:
     try:
-        packed: bytes = msgpack.packb(value, use_bin_type=True)
-        _unpack(packed)
+        _check_caps(value)
+        packed = pack(value)
     except (ValueError, TypeError, OverflowError, BadFrame) as error:
         raise ValueError(f"a head that may not travel: {error}") from error
+    if len(packed) > MAX_HEAD_BYTES:
+        raise ValueError(f"a head that may not travel: {len(packed)} bytes are above {MAX_HEAD_BYTES}")
     return packed
 
 
-def _refuse_ext(code: int, _data: bytes) -> object:
-    raise ValueError(f"extension type {code}")
-
-
-def _unpack(payload: Buffer) -> Any:
-    """Decode one msgpack value under the caps. Raises only BadFrame."""
-    if len(payload) > MAX_HEAD_BYTES:
-        raise BadFrame(f"a head of {len(payload)} bytes is above {MAX_HEAD_BYTES}")
-    try:
-        value = msgpack.unpackb(
-            payload,
-            raw=False,
-            strict_map_key=True,
-            ext_hook=_refuse_ext,
-            max_str_len=MAX_STR_BYTES,
-            max_bin_len=MAX_HEAD_BYTES,
-            max_array_len=MAX_ARRAY,
-            max_map_len=MAX_MAP,
-            max_ext_len=0,
-        )
-    except (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException) as error:
-        raise BadFrame(f"not a head: {error}") from error
-    _check_plain(value)
+def _unpack(payload: Buffer, shape: TypeForm[_T]) -> _T:
+    value = unpack_untrusted(payload, shape)
+    _check_caps(value)
     return value
 
 
-def _check_plain(value: object, depth: int = MAX_DEPTH) -> None:
-    """Every key a string, at most ``depth`` containers within each other, which bounds the recursion too."""
-    if type(value) is dict:
+def _check_caps(value: Any, depth: int = MAX_DEPTH) -> None:
+    """Raise BadFrame unless ``value`` is a container of plain data within the caps."""
+    kind = type(value)
+    if kind is dict:
         for key in value:
-            if type(key) is not str:
-                raise BadFrame("a map key that is not a string")
-        items: Any = value.values()
-    elif type(value) is list:
-        items = value
+            if type(key) is not str or (len(key) > MAX_STR_BYTES // 4 and len(key.encode()) > MAX_STR_BYTES):
+                raise BadFrame("a map key that is not a short string")
+        items, most = value.values(), MAX_MAP
+    elif kind is list or kind is tuple:
+        items, most = value, MAX_ARRAY
     else:
-        return
-    if not depth:
-        raise BadFrame(f"a head nested deeper than {MAX_DEPTH}")
+        raise BadFrame(f"{kind.__name__} is not plain data")
+    if len(value) > most or not depth:
+        raise BadFrame(f"a container with more than {most} entries, or nested deeper than {MAX_DEPTH}")
     for item in items:
-        if type(item) in _NESTS:
-            _check_plain(item, depth - 1)
+        if type(item) in _SCALARS:
+            continue
+        if not isinstance(item, str):
+            _check_caps(item, depth - 1)
+        elif len(item.encode()) > MAX_STR_BYTES:
+            raise BadFrame(f"a string of more than {MAX_STR_BYTES} bytes")
 
 
 class FrameDecoder:
@@ -287,7 +278,7 @@ def _check_prefix(length: int, kind: int, stream: int) -> None:
 
 def _head_untrusted(stream: int, payload: memoryview) -> Head:
     packed = bytes(payload)
-    kind, head, body_bytes = _fields(_unpack(packed), str, dict, int)
+    kind, head, body_bytes = _unpack(packed, _HeadFields)
     if not 0 <= body_bytes <= MAX_BODY_BYTES:
         raise BadFrame(f"a body of {body_bytes} bytes is above {MAX_BODY_BYTES}")
     return Head(stream, kind, head, body_bytes, packed)
@@ -309,13 +300,13 @@ def _window_untrusted(stream: int, payload: memoryview) -> Window:
 
 
 def _err_untrusted(stream: int, payload: memoryview) -> Err:
-    code, message, detail = _fields(_unpack(payload), str, str, dict)
+    code, message, detail = _unpack(payload, _ErrFields)
     return Err(stream, code, message, detail)
 
 
 def _pong_untrusted(_stream: int, payload: memoryview) -> Pong:
     nonce = _nonce_untrusted(payload)
-    (state,) = _fields([_unpack(payload[_U64.size :])], dict)
+    state = _unpack(payload[_U64.size :], _PongState)
     return Pong(nonce, state)
 
 
@@ -331,13 +322,6 @@ def _nonce_untrusted(payload: memoryview) -> int:
         raise BadFrame(f"a PING or PONG of {len(payload)} bytes")
     nonce: int = _U64.unpack_from(payload)[0]
     return nonce
-
-
-def _fields(value: Any, *types: type) -> Any:
-    """``value`` if it is an array of exactly these types (a bool is no int)."""
-    if not isinstance(value, list) or tuple(map(type, value)) != types:
-        raise BadFrame(f"not an array of {', '.join(t.__name__ for t in types)}")
-    return value
 
 
 _READ_UNTRUSTED: Final[Mapping[int, Callable[[int, memoryview], Frame]]] = {

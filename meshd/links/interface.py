@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
 from typing import Any, Protocol
+
+from msgspec import Struct, field
 
 from meshd.vocabulary import Endpoint, NodeId
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(Struct, frozen=True):
     """``kind`` selects the reader; ``head`` is msgpack plain data under 16 KiB; ``body`` is raw bytes."""
 
     kind: str

@@ -16,6 +16,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec import Struct
+
 from meshd.errors import BadFrame, Busy, LinkLost, MeshdError
 from meshd.links.fault import from_err, to_err
 from meshd.links.frame import (
@@ -226,8 +228,7 @@ HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
 yet told to the sender, the rest still takes the longest frame, so a long body never waits for its own reader."""
 
 
-@dataclass(frozen=True, slots=True)
-class Inbound:
+class Inbound(Struct, frozen=True):
     """A message that arrived; ``held_bytes`` of credit go back when it is read, ``reserved_bytes`` of the link's budget."""
 
     message: Message
@@ -288,61 +289,53 @@ WRITE_BYTES: Final = MAX_DATA_BYTES
 LAST_STREAM: Final = (1 << 32) - 2
 
 
-@dataclass(frozen=True, slots=True)
-class StreamOpened:
+class StreamOpened(Struct, frozen=True):
     """The peer opened a stream with this message."""
 
     stream: int
     inbound: Inbound
 
 
-@dataclass(frozen=True, slots=True)
-class Arrived:
+class Arrived(Struct, frozen=True):
     """A message came on an open stream. Call `Multiplexer.consumed` when it has been read."""
 
     stream: int
     inbound: Inbound
 
 
-@dataclass(frozen=True, slots=True)
-class Ended:
+class Ended(Struct, frozen=True):
     """The peer sends no more on this stream."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
-class StreamFailed:
+class StreamFailed(Struct, frozen=True):
     """The peer ended the stream with an error."""
 
     stream: int
     error: MeshdError
 
 
-@dataclass(frozen=True, slots=True)
-class Cancelled:
+class Cancelled(Struct, frozen=True):
     """The peer no longer reads this stream."""
 
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
-class Pinged:
+class Pinged(Struct, frozen=True):
     """Answer with `Multiplexer.pong`."""
 
     nonce: int
 
 
-@dataclass(frozen=True, slots=True)
-class Ponged:
+class Ponged(Struct, frozen=True):
     """The peer answered a ping."""
 
     nonce: int
     state: Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class GoingAway:
+class GoingAway(Struct, frozen=True):
     """The peer takes no more streams on this link."""
 
     reason: str

@@ -58,9 +58,9 @@ class RoomCollector(Collector):
             "name": facts.name,
             "version": facts.version,
             "model": spec.name if spec else "",
-            "layers": str(me.advert.layers) if me and me.advert.layers else "",
-            "dtype": me.advert.dtype if me else "",
-            "arith": me.advert.arith if me else "",
+            "layers": str(me.advert.offer.layers) if me and me.advert.offer.layers else "",
+            "dtype": me.advert.offer.dtype if me else "",
+            "arith": me.advert.offer.arith if me else "",
         }
         yield InfoMetricFamily("meshd_node", "Who this node is and what it serves.", value=info)
         state = GaugeMetricFamily("meshd_node_state", "1 for the state this node is in.", labels=["state"])
@@ -108,7 +108,7 @@ class RoomCollector(Collector):
             members.add_metric([str(status)], counts[status])
         yield members
         here = [m for m in directory.peers if m.state not in (NodeStatus.DEAD, NodeStatus.LEFT)]
-        unadmitted = sum(m.admitted is not True for m in here if m.advert.layers is not None)
+        unadmitted = sum(m.admitted is not True for m in here if m.advert.offer.layers is not None)
         yield _gauge("meshd_peers_not_admitted", "Peers with layers that are not proven to this node.", unadmitted)
         yield _gauge("meshd_peers_one_way", "Peers that are heard but do not hear.", sum(m.one_way for m in here))
         rtt = GaugeMetricFamily("meshd_peer_round_trip_seconds", "Round trip to a peer.", labels=["peer"])

@@ -14,7 +14,7 @@ from meshd.inference.engine import Engine, EngineInfo
 from meshd.inference.supervisor import StageState
 from meshd.models.store import LocalModel
 from meshd.node.placement import Placement
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, ModelSpec, NodeId
+from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, ModelSpec, NodeId, Offer
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,14 +52,6 @@ def advert_of(
         http=me.http,
         version=__version__,
         wire=me.wire,
-        model=served.spec.name if served else "",
-        digest=served.spec.digest if served else "",
-        dtype=info.dtype if info else served.spec.dtype if served else "",
-        arith=info.arith if info else "",
-        num_layers=served.spec.num_layers if served else 0,
-        layers=held.layers if ready else None,
-        generation=info.generation if info else 0,
-        loading=shown(held.loading, claim),
         capability=Capability(
             device=placement.device,
             capacity_mb=placement.capacity_mb,
@@ -69,6 +61,18 @@ def advert_of(
         entry=entry,
         draining=draining,
         former=me.former,
+        offers=(
+            Offer(
+                model=served.spec.name if served else "",
+                digest=served.spec.digest if served else "",
+                dtype=info.dtype if info else served.spec.dtype if served else "",
+                arith=info.arith if info else "",
+                num_layers=served.spec.num_layers if served else 0,
+                layers=held.layers if ready else None,
+                generation=info.generation if info else 0,
+                loading=shown(held.loading, claim),
+            ),
+        ),
     )
 
 

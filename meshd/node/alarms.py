@@ -34,7 +34,7 @@ class GapWatch:
         if spec.digest != self._digest:
             self._whole, self._gaps = False, []
         self._version, self._digest = directory.version, spec.digest
-        held = [member.advert.layers for member in directory.holders(spec.digest)]
+        held = [member.advert.offer.layers for member in directory.holders(spec.digest)]
         gaps = missing((layers for layers in held if layers is not None), LayerRange(0, spec.num_layers))
         self._tell(gaps, spec)
         self._gaps = gaps
@@ -77,7 +77,7 @@ class OverclaimWatch:
 
     def _weigh(self, member: Member, hop: HopReport, tokens: int) -> None:
         node, advert = hop.node_id, member.advert
-        run = advert.epoch, advert.generation
+        run = advert.epoch, advert.offer.generation
         before = self._measured.ratio(node, run)
         claimed_ms = advert.capability.layer_ms_1
         self._measured.add(node, run, hop.layers, compute_ms=hop.compute_ms, claimed_ms=claimed_ms, tokens=tokens)

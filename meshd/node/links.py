@@ -16,9 +16,8 @@ from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing
 from meshd.identity.node_key import Identity
 from meshd.links.interface import Links
-from meshd.vocabulary import Endpoint, NodeId
+from meshd.vocabulary import WIRE, Endpoint, NodeId
 
-WIRE: Final = 1
 MAX_ADDRESSES: Final = 16
 
 

@@ -104,8 +104,13 @@ def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
 def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
     """Where other nodes' ranges begin and end within ``layers``: routes may enter and leave there. The most frequent places,
     as each costs an engine that cuts its layers some of its speed."""
-    adverts = [member.advert for member in taking_part(directory) if member.advert.digest == digest]
-    ranges = [held for advert in adverts for held in (advert.layers, advert.loading and advert.loading.layers) if held]
+    adverts = [member.advert for member in taking_part(directory) if member.advert.offer.digest == digest]
+    ranges = [
+        held
+        for advert in adverts
+        for held in (advert.offer.layers, advert.offer.loading and advert.offer.loading.layers)
+        if held
+    ]
     edges = Counter(edge for held in ranges for edge in (held.start, held.end) if layers.start < edge < layers.end)
     return tuple(sorted(edge for edge, _ in edges.most_common(MOST_CUTS)))
 

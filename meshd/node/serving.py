@@ -205,9 +205,9 @@ def rooms_digest(directory: Directory, name: str | None = None) -> str:
         member.advert
         for member in directory.peers
         if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT) and member.incompatible is None
-        if member.advert.digest
+        if member.advert.offer.digest
     ]
-    names = [stored_name(advert.model) for advert in serving]
+    names = [stored_name(advert.offer.model) for advert in serving]
     base = find_model(stored_name(name), names) if name is not None else None
-    held = [advert.digest for advert in serving if name is None or base == stored_name(advert.model)]
+    held = [advert.offer.digest for advert in serving if name is None or base == stored_name(advert.offer.model)]
     return max(sorted(set(held)), key=held.count, default="")

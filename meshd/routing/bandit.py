@@ -30,7 +30,9 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 def label(directory: Directory, digest: str, hops: Route) -> str:
     """``smollm2-135m|n1[0:15]->n2[15:30]``: what is shown. Names may change, and two nodes may share one."""
-    models = (m.advert.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.model)
+    models = (
+        m.advert.offer.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.offer.model
+    )
     stages = "->".join(directory.label(hop.node_id) + hop.layers.signature() for hop in hops)
     return f"{next(models, digest)}|{stages}"
 
@@ -92,8 +94,8 @@ def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tup
         if member is None:
             raise BadRoute(f"route: no node {node_id!r} in this room", param="route")
         label = directory.label(node_id)
-        held = member.advert.layers
-        if held is None or member.advert.digest != digest:
+        held = member.advert.offer.layers
+        if held is None or member.advert.offer.digest != digest:
             raise BadRoute(f"route: {label} holds no layers of this model", param="route")
         if not member.routable:
             raise BadRoute(f"route: {label} takes no requests: {_why_not(member)}", param="route")
@@ -101,7 +103,7 @@ def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tup
             raise BadRoute(f"route: {label} holds {held} and adds nothing after layer {at}", param="route")
         if at not in held:
             raise BadRoute(f"route: {label} holds {held} and lacks layer {at}", param="route")
-        hops.append(Hop(node_id, LayerRange(at, min(held.end, num_layers)), member.advert.generation))
+        hops.append(Hop(node_id, LayerRange(at, min(held.end, num_layers)), member.advert.offer.generation))
         at = hops[-1].layers.end
     if at < num_layers:
         raise BadRoute(f"route: ends at layer {at} of {num_layers}", param="route")
@@ -291,18 +293,18 @@ class BanditPlanner:
     def _holders(self, directory: Directory, digest: str, num_layers: int, now: float) -> list[Holder]:
         penalised = self._penalties.nodes(now)
         members = directory.holders(digest)
-        self._room(digest).topology.observe((m.node_id, m.advert.layers) for m in members)
+        self._room(digest).topology.observe((m.node_id, m.advert.offer.layers) for m in members)
         return [
             Holder(
                 node_id=m.node_id,
-                layers=m.advert.layers,
-                generation=m.advert.generation,
-                arith=m.advert.arith,
+                layers=m.advert.offer.layers,
+                generation=m.advert.offer.generation,
+                arith=m.advert.offer.arith,
                 layer_ms=layer_ms(m, self._outstanding.get(m.node_id, 0), own=m.node_id == directory.self_id),
                 doubt=_doubt(m, m.node_id in penalised),
             )
             for m in members
-            if m.advert.layers is not None and m.advert.layers.start < num_layers
+            if m.advert.offer.layers is not None and m.advert.offer.layers.start < num_layers
         ]
 
     def _clean(
@@ -357,7 +359,7 @@ class BanditPlanner:
         return PlannedRoute(hops, mode, label(directory, digest, hops), digest)
 
     def _model_table(self, directory: Directory, digest: str, now: float) -> dict[str, Any]:
-        num_layers = max((m.advert.num_layers for m in directory.holders(digest)), default=0)
+        num_layers = max((m.advert.offer.num_layers for m in directory.holders(digest)), default=0)
         rows: list[dict[str, Any]] = []
         if num_layers:
             rows = candidate_rows(directory, digest, *self._shown(directory, digest, num_layers, now))
@@ -388,9 +390,11 @@ class BanditPlanner:
 def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> StageUnavailable:
     """Names the missing layers; ``pending`` when nodes that are being probed would fill all of them."""
     probed = [
-        m.advert.layers
+        m.advert.offer.layers
         for m in directory.members.values()
-        if m.advert.digest == digest and m.advert.layers is not None and (m.routable or _may_become_routable(m))
+        if m.advert.offer.digest == digest
+        and m.advert.offer.layers is not None
+        and (m.routable or _may_become_routable(m))
     ]
     pending = not any(missing(probed, gap) for gap in gaps)
     return StageUnavailable(gaps, pending=pending, why="admission is pending" if pending else "")

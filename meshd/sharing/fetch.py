@@ -16,17 +16,23 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
+from msgspec import structs
 
 from meshd.directory import Directory, Member
 from meshd.errors import BadFrame, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.manifest import Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.manifest import GGUF_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
 from meshd.models.shard import IncomingShard, companions_of
 from meshd.models.store import QSPEC_FILE, LocalModel, ModelStore, StoredModel
-from meshd.sharing.messages import ShareOffer, ask_file, ask_manifest, offer_untrusted, piece_untrusted
+from meshd.sharing.messages import (
+    FilePiece,
+    FileRequest,
+    ManifestRequest,
+    ShareOffer,
+)
 from meshd.sharing.transfer import PeerSource, Transfer, stalled
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
@@ -123,14 +129,16 @@ class Fetcher:
         async def ask(node: NodeId) -> None:
             try:
                 with trio.fail_after(OFFER_S):
-                    stream = await (await self._links.get(node)).open(ask_manifest(digest), bulk=True)
+                    stream = await (await self._links.get(node)).open(
+                        ManifestRequest(digest, GGUF_FORMAT).message(), bulk=True
+                    )
                     try:
                         await stream.end()
                         message = await stream.receive()
                     finally:
                         stream.cancel()
                 if message is not None:
-                    answers[node] = offer_untrusted(message)
+                    answers[node] = ShareOffer.read_untrusted(message)
             except BadFrame as error:
                 self._bar(node, error.message)
             except (MeshdError, trio.TooSlowError):
@@ -198,12 +206,12 @@ class Fetcher:
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
         """One small file of exactly ``size`` bytes."""
-        stream: Stream = await (await self._links.get(node)).open(ask_file(digest, name), bulk=True)
+        stream: Stream = await (await self._links.get(node)).open(FileRequest(digest, name).message(), bulk=True)
         content = bytearray()
         try:
             await stream.end()
             while (message := await _next(stream)) is not None:
-                _, at, data = piece_untrusted(message)
+                _, at, data = structs.astuple(FilePiece.read_untrusted(message))
                 if at != len(content) or len(content) + len(data) > size:
                     raise BadFrame(f"{name} came in pieces that do not fit")
                 content += data
@@ -260,13 +268,18 @@ def holders(directory: Directory, digest: str) -> list[Member]:
     found = [
         member
         for member in directory.peers
-        if digest == member.advert.digest
+        if digest == member.advert.offer.digest
         and member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
         and member.incompatible is None
     ]
     return sorted(
         found,
-        key=lambda m: (m.last_resort, m.advert.layers is None, m.rtt_ms if m.rtt_ms is not None else 1e3, m.node_id),
+        key=lambda m: (
+            m.last_resort,
+            m.advert.offer.layers is None,
+            m.rtt_ms if m.rtt_ms is not None else 1e3,
+            m.node_id,
+        ),
     )
 
 

@@ -14,22 +14,18 @@ from typing import Final
 import trio
 
 from meshd.errors import Busy, ModelNotFound
-from meshd.links.fields import digest_untrusted
 from meshd.links.interface import Message, Stream
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
 from meshd.models.manifest import MANIFEST_FILE, format_of
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.sharing.messages import (
-    FILE,
-    MANIFEST,
     PIECE_BYTES,
+    FilePiece,
+    FileRequest,
+    ManifestRequest,
+    PartsRequest,
     ShareOffer,
-    file_untrusted,
-    format_untrusted,
-    offer_message,
-    parts_untrusted,
-    piece_message,
 )
 from meshd.vocabulary import LayerRange, NodeId
 
@@ -61,16 +57,18 @@ class ShareServer:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """One question. Raises what the caller should end the stream with."""
         del peer  # whoever has a link is a member, and every member may have what this node has
-        digest = digest_untrusted(message.head)
         if self._places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many neighbours fetch from this node")
         async with self._places:
-            if message.kind == MANIFEST:
-                await _send(stream, offer_message(await self._offer(digest, format_untrusted(message))))
-            elif message.kind == FILE:
-                await self._give_file(await self._shelf(digest), file_untrusted(message), stream)
+            if message.kind == ManifestRequest.KIND:
+                ask = ManifestRequest.read_untrusted(message)
+                await _send(stream, (await self._offer(ask.digest, ask.format or 1)).message())
+            elif message.kind == FileRequest.KIND:
+                file = FileRequest.read_untrusted(message)
+                await self._give_file(await self._shelf(file.digest), file.name, stream)
             else:
-                await self._give_parts(await self._shelf(digest), parts_untrusted(message), stream)
+                tensors = PartsRequest.read_untrusted(message)
+                await self._give_parts(await self._shelf(tensors.digest), tensors.parts, stream)
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
@@ -122,7 +120,7 @@ class ShareServer:
                 at += len(data)
 
     async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
-        await _send(stream, piece_message(index, at, data))
+        await _send(stream, FilePiece(index, at, data).message())
         self.sent_bytes += len(data)
 
 

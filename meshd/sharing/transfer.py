@@ -18,11 +18,16 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.links.interface import Links, Stream
 from meshd.models.shard import IncomingShard, WantedTensor
-from meshd.sharing.messages import PART_TENSORS_CAP, ask_parts, piece_untrusted
+from meshd.sharing.messages import (
+    PART_TENSORS_CAP,
+    FilePiece,
+    PartsRequest,
+)
 from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB
@@ -192,7 +197,7 @@ class Transfer:
     async def _bring(self, source: PeerSource, batch: list[_Item]) -> None:
         link = await self._links.get(source.node)
         parts = [(item.name, item.have_bytes) for item in batch]
-        stream: Stream = await link.open(ask_parts(self._base, parts), bulk=True)
+        stream: Stream = await link.open(PartsRequest(self._base, parts).message(), bulk=True)
         try:
             await stream.end()
             while not all(item.here for item in batch):
@@ -200,7 +205,7 @@ class Transfer:
                     message = await stream.receive()
                 if message is None:
                     raise LinkLost("the neighbour ended before everything had come")
-                index, at, data = piece_untrusted(message)
+                index, at, data = structs.astuple(FilePiece.read_untrusted(message))
                 if index >= len(batch):
                     raise BadFrame("a piece of nothing that was asked for")
                 await self._write(source, batch[index], at, data)

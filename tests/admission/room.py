@@ -19,7 +19,7 @@ from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import ROW_BYTES, HashEngine, HashStage, HashState
 from meshd.models.hash_model import HashModel
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeNet
 
 MODEL = HashModel(12)
@@ -108,12 +108,16 @@ class RoomNode:
             epoch=self.epoch,
             incarnation=1,
             addresses=(Endpoint("127.0.0.1", 1),),
-            digest=SPEC.digest,
-            dtype=info.dtype if info else "",
-            num_layers=SPEC.num_layers,
-            layers=info.layers if info else None,
-            generation=self.claimed_generation or (info.generation if info else 0),
             capability=Capability(layer_ms_64=info.layer_ms_64 if info else 0.0),
+            offers=(
+                Offer(
+                    digest=SPEC.digest,
+                    dtype=info.dtype if info else "",
+                    num_layers=SPEC.num_layers,
+                    layers=info.layers if info else None,
+                    generation=self.claimed_generation or (info.generation if info else 0),
+                ),
+            ),
         )
 
     async def expectations(self, digest: str) -> Expected:

@@ -10,12 +10,13 @@ import pytest
 from meshd.admission.book import MAX_OUT, NEVER, OVERDUE_S, PROBE_S, ProbeGate, Subject, VerdictBook, subject_of
 from meshd.vocabulary import Advert, Capability, LayerRange
 from tests.election.specs import advert, node
+from tests.fakes.adverts import advert_with
 
 ME = node(1)
 
 
 def peer(number: int = 2, *, layers: tuple[int, int] | None = (0, 15), generation: int = 1) -> Advert:
-    return replace(advert(number, 200, layers), generation=generation)
+    return advert_with(advert(number, 200, layers), generation=generation)
 
 
 def book_of(*adverts: Advert, now: float = 0.0) -> VerdictBook:
@@ -45,7 +46,7 @@ def test_nobody_is_admitted_before_a_probe_and_the_proven_stay_so() -> None:
         peer(generation=2),
         peer(layers=(0, 16)),
         replace(peer(), epoch=2),
-        replace(peer(), digest="other"),
+        advert_with(peer(), digest="other"),
         peer(3),
     ],
 )

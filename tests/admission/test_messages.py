@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.admission import messages
 from meshd.admission.messages import ProbeAnswer, ProbeRequest, SpotRows
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
@@ -24,12 +23,12 @@ PLAIN = st.recursive(
 
 
 def test_round_trips() -> None:
-    assert messages.request_untrusted(messages.request_message(REQUEST)) == REQUEST
+    assert ProbeRequest.read_untrusted(REQUEST.message()) == REQUEST
     assert [len(part) for part in REQUEST.prompts()] == [36, 40, 64]
     assert b"".join(REQUEST.prompts()) == REQUEST.rows
-    assert messages.answer_untrusted(messages.answer_message(ANSWER)) == ANSWER
+    assert ProbeAnswer.read_untrusted(ANSWER.message()) == ANSWER
     rows = SpotRows("d" * 32, 1, LayerRange(0, 2), 3, b"abcdef")
-    assert messages.rows_untrusted(rows.message(messages.ROWS), messages.ROWS) == rows
+    assert SpotRows.read_untrusted(rows.message()) == rows
 
 
 @pytest.mark.parametrize(
@@ -48,18 +47,18 @@ def test_round_trips() -> None:
     ],
 )
 def test_damaged_probes_are_refused(change: dict[str, Any]) -> None:
-    message = messages.request_message(REQUEST)
+    message = REQUEST.message()
     with pytest.raises(BadFrame):
-        messages.request_untrusted(Message(message.kind, {**message.head, **change}, message.body))
+        ProbeRequest.read_untrusted(Message(message.kind, {**message.head, **change}, message.body))
 
 
 @pytest.mark.parametrize(
     "change", [{"prompts": 0}, {"prompts": 99}, {"greedy": [[1]]}, {"greedy": [[1, 2, 3, -1]] * 2}]
 )
 def test_damaged_answers_are_refused(change: dict[str, Any]) -> None:
-    message = messages.answer_message(ANSWER)
+    message = ANSWER.message()
     with pytest.raises(BadFrame):
-        messages.answer_untrusted(Message(message.kind, {**message.head, **change}, message.body))
+        ProbeAnswer.read_untrusted(Message(message.kind, {**message.head, **change}, message.body))
 
 
 @given(
@@ -70,9 +69,9 @@ def test_damaged_answers_are_refused(change: dict[str, Any]) -> None:
 def test_nothing_but_badframe_is_raised(kind: str, head: dict[str, Any], body: bytes) -> None:
     message = Message(kind, head, body)
     for read in (
-        messages.request_untrusted,
-        messages.answer_untrusted,
-        lambda m: messages.rows_untrusted(m, messages.ROWS),
+        ProbeRequest.read_untrusted,
+        ProbeAnswer.read_untrusted,
+        SpotRows.read_untrusted,
     ):
         try:
             read(message)

@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from queue import Queue
 from typing import Any
 
@@ -23,7 +23,8 @@ from meshd.api.node import ApiNode, NodeFacts
 from meshd.api.server import HttpServer, listen
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
+from tests.fakes.adverts import advert_with
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS, VOCAB, ByteText
 
@@ -64,14 +65,13 @@ def member(
         incarnation=1,
         addresses=(Endpoint("10.0.0.1", 8091),),
         http=Endpoint("10.0.0.1", 8090),
-        model=model,
-        digest=digest,
-        num_layers=num_layers,
-        layers=LayerRange(*layers) if layers else None,
         capability=Capability(capacity_mb=1000, layer_ms_1=0.5),
         entry=True,
+        offers=(
+            Offer(model=model, digest=digest, num_layers=num_layers, layers=LayerRange(*layers) if layers else None),
+        ),
     )
-    return Member(replace(advert, **more), state, Health(), admitted=admitted)
+    return Member(advert_with(advert, **more), state, Health(), admitted=admitted)
 
 
 TWO = Directory(N1).replace([member(N1, "n1", (0, 15)), member(N2, "n2", (15, 30))])

@@ -18,7 +18,7 @@ from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.inference.hash_engine import HashEngine
 from meshd.routing.planner import Planner
-from meshd.vocabulary import Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
 
@@ -147,14 +147,18 @@ class Room:
                     epoch=n.epoch,
                     incarnation=0,
                     addresses=(),
-                    digest=DIGEST,
-                    arith="hash",
-                    num_layers=LAYERS,
-                    layers=n.layers,
-                    generation=n.epoch,
                     draining=n.draining,
-                    loading=n.loading,
                     capability=replace(_claim(n.engine), capacity_mb=n.capacity_mb),
+                    offers=(
+                        Offer(
+                            digest=DIGEST,
+                            arith="hash",
+                            num_layers=LAYERS,
+                            layers=n.layers,
+                            generation=n.epoch,
+                            loading=n.loading,
+                        ),
+                    ),
                 ),
                 state=NodeStatus.ALIVE,
                 admitted=n.admitted,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from meshd.chain.messages import Plan, Step
 from meshd.inference.engine import Sampling
@@ -33,7 +34,7 @@ STEP = Step(
     rows=b"x" * 48,
 )
 
-_PLANNED = {field.name for field in fields(Plan)}
+_PLANNED = set(Plan.__struct_fields__)
 
 
 def changed(step: Step, **change: Any) -> Step:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import trio
 
-from meshd.chain.messages import to_wire
 from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling
@@ -503,7 +502,7 @@ def test_a_step_of_a_request_that_this_node_does_not_run_any_more_leaves_nothing
                 rows=bytes(16),
             )
             link = await room.nodes[2].links.get(node_id(3))
-            await link.open(to_wire(step))
+            await link.open(step.message())
             for _ in range(200):  # not a wait: a node that talks to itself for ever would stop the test's clock
                 await trio.lowlevel.checkpoint()
             assert room.nodes[3].service.sessions == 0

@@ -8,7 +8,7 @@ import statistics
 import pytest
 import trio
 
-from meshd.chain.messages import LossReason, Lost, to_wire
+from meshd.chain.messages import LossReason, Lost
 from meshd.chain.request import GenerationRequest
 from meshd.errors import StageUnavailable
 from meshd.inference.hash_engine import reference
@@ -294,7 +294,7 @@ def test_a_refusal_that_comes_too_late_keeps_no_stream_open() -> None:
             await room.add(9, None)
             link = await room.nodes[1].links.get(node_id(9))
             late = Lost(SessionId("0" * 32), 1, node_id(1), LayerRange(0, 6), LossReason.STALE, "gone")
-            stream = await link.open(to_wire(late))
+            stream = await link.open(late.message())
             with trio.fail_after(5.0):
                 assert await stream.receive() is None
             await room.quiet()

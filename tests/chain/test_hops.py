@@ -85,7 +85,7 @@ def test_missing_rows_are_asked_for_computed_and_kept() -> None:
     table = hops()
     late = changed(STEP, start=5, n=1, rows=b"x" * 16)
     ((to, need),) = sent(table.receive(late, A, 0.0))
-    assert (to, need) == (A, Need(SESSION, 1, 1, MIDDLE, LayerRange(0, 4), 0, 5))
+    assert (to, need) == (A, Need(SESSION, 1, 1, MIDDLE, 0, LayerRange(0, 4), 5))
     behind = changed(late, seq=2, start=6)
     assert table.receive(behind, A, 0.0) == []
     assert table.receive(Fill(SESSION, 1, 1, MIDDLE, 2, 3, b""), A, 0.0) == []  # not what comes next
@@ -176,7 +176,7 @@ def test_what_answers_a_need_finds_room_where_it_waits_however_long_the_prompt_i
 def test_a_need_is_answered_from_the_log_whatever_its_attempt() -> None:
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
-    (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), MIDDLE, 1, 3), C, 0.0)
+    (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), 1, MIDDLE, 3), C, 0.0)
     assert isinstance(read, ReadLog)
     assert (read.start, read.end) == (1, 3)
     ((to, fill),) = sent(table.settle(read, LoggedRows(b"ab" * 16), 0.0))
@@ -186,7 +186,7 @@ def test_a_need_is_answered_from_the_log_whatever_its_attempt() -> None:
 def test_long_fills_are_cut() -> None:
     table = hops()
     table.settle(compute(table.receive(changed(STEP, n=600, rows=b"x" * 9600), A, 0.0)), Ran(rows=b"y" * 9600), 0.0)
-    (read,) = table.receive(Need(SESSION, 1, 1, LayerRange(8, 12), MIDDLE, 0, 600), C, 0.0)
+    (read,) = table.receive(Need(SESSION, 1, 1, LayerRange(8, 12), 0, MIDDLE, 600), C, 0.0)
     assert isinstance(read, ReadLog)
     fills = [message for _, message in sent(table.settle(read, LoggedRows(b"z" * 9600), 0.0))]
     assert [(f.start, f.n, len(f.rows)) for f in fills if isinstance(f, Fill)] == [
@@ -199,10 +199,10 @@ def test_long_fills_are_cut() -> None:
 def test_a_log_that_is_too_short_is_filled_from_upstream() -> None:
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
-    (read,) = table.receive(Need(SESSION, 1, 1, LayerRange(8, 12), MIDDLE, 0, 3), C, 0.0)
+    (read,) = table.receive(Need(SESSION, 1, 1, LayerRange(8, 12), 0, MIDDLE, 3), C, 0.0)
     assert isinstance(read, ReadLog)
     ((to, need),) = sent(table.settle(read, Missing(1), 0.0))
-    assert (to, need) == (A, Need(SESSION, 1, 1, MIDDLE, LayerRange(0, 4), 1, 3))
+    assert (to, need) == (A, Need(SESSION, 1, 1, MIDDLE, 1, LayerRange(0, 4), 3))
     job = compute(table.receive(Fill(SESSION, 1, 1, MIDDLE, 1, 2, b"f" * 32), A, 0.0))
     (again,) = table.settle(job, Ran(), 0.0)
     assert isinstance(again, ReadLog)
@@ -215,7 +215,7 @@ def test_a_log_that_cannot_be_read_costs_the_attempt_that_wants_it_and_nothing_t
     """It is not an empty one: filled from upstream it would fail again, for ever."""
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
-    (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), MIDDLE, 0, 3), C, 0.0)
+    (read,) = table.receive(Need(SESSION, 5, 9, LayerRange(8, 12), 0, MIDDLE, 3), C, 0.0)
     assert isinstance(read, ReadLog)
     ((to, lost),) = sent(table.settle(read, RunFailed(LossReason.ENGINE, "too long"), 0.0))
     assert (to, lost) == (ENTRY, Lost(SESSION, 5, B, MIDDLE, LossReason.ENGINE, "too long"))
@@ -227,7 +227,7 @@ def test_a_log_that_cannot_be_read_costs_the_attempt_that_wants_it_and_nothing_t
     "late", [LoggedRows(b"o" * 48), Missing(0), RunFailed(LossReason.ENGINE)], ids=lambda late: type(late).__name__
 )
 def test_an_answer_to_a_session_that_was_forgotten_is_none_to_the_one_that_came_after(late: Outcome) -> None:
-    need = Need(SESSION, 1, 1, LayerRange(8, 12), MIDDLE, 0, 3)
+    need = Need(SESSION, 1, 1, LayerRange(8, 12), 0, MIDDLE, 3)
     table = hops()
     table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.0)
     (old,) = table.receive(need, C, 0.0)

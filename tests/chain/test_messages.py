@@ -23,11 +23,11 @@ from meshd.chain.messages import (
     Reply,
     Step,
     Trace,
-    from_wire_untrusted,
-    to_wire,
+    read_untrusted,
 )
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, Sampling
+from meshd.links.frame import message_frames
 from meshd.links.interface import Message
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
@@ -57,7 +57,13 @@ def steps(draw: st.DrawFn) -> Step:
             origin=LayerRange(0, first) if first else None,
             entry=NODE,
             sampling=draw(
-                st.builds(Sampling, floats, floats, st.integers(0, 100), logprobs=st.none() | st.integers(0, 20))
+                st.builds(
+                    Sampling,
+                    st.floats(0, 100),
+                    st.floats(0, 1),
+                    st.integers(0, 100),
+                    logprobs=st.none() | st.integers(0, 20),
+                )
             ),
         ),
         seq=draw(counts),
@@ -86,7 +92,7 @@ choices = st.builds(
 ranges = st.tuples(st.integers(0, 50), st.integers(1, 50)).map(lambda ab: LayerRange(ab[0], ab[0] + ab[1]))
 have = st.integers(0, 100)
 others = st.one_of(
-    st.builds(Need, st.just(SESSION), counts, counts, ranges, st.none() | ranges, have, st.integers(101, 1 << 20)),
+    st.builds(Need, st.just(SESSION), counts, counts, ranges, have, st.none() | ranges, st.integers(101, 1 << 20)),
     st.builds(Fill, st.just(SESSION), counts, counts, ranges, counts, st.integers(1, 4096), st.binary(max_size=99)),
     st.builds(
         Reply,
@@ -94,9 +100,9 @@ others = st.one_of(
         counts,
         counts,
         counts,
+        st.booleans(),
         st.lists(choices, max_size=8).map(tuple),
         traces,
-        st.booleans(),
         st.lists(counts, max_size=8).map(tuple),
     ),
     st.builds(
@@ -110,9 +116,7 @@ others = st.one_of(
         st.binary(max_size=20).map(lambda ids: ids * 4),
     ),
     st.builds(Opened, st.just(SESSION), counts, ranges, have),
-    st.builds(
-        Lost, st.just(SESSION), counts, st.just(NODE), ranges, st.sampled_from(LossReason), st.text(max_size=200)
-    ),
+    st.builds(Lost, st.just(SESSION), counts, st.just(NODE), ranges, st.sampled_from(LossReason), st.text(max_size=64)),
     st.builds(Ask, st.just(SESSION), counts, counts),
     st.builds(Progress, st.just(SESSION), counts, counts, ranges, st.sampled_from(Phase), have),
     st.builds(End, st.just(SESSION), counts),
@@ -121,9 +125,9 @@ others = st.one_of(
 
 @given(steps() | others)
 def test_every_message_survives_the_wire(message: ChainMessage) -> None:
-    wire = to_wire(message)
+    wire = message.message()
     head = msgpack.unpackb(msgpack.packb(dict(wire.head)))
-    assert from_wire_untrusted(Message(wire.kind, head, wire.body)) == message
+    assert read_untrusted(Message(wire.kind, head, wire.body)) == message
 
 
 junk = st.recursive(
@@ -140,11 +144,11 @@ junk = st.recursive(
 
 @given(steps() | others, st.data())
 def test_a_damaged_field_is_refused_or_harmless(message: ChainMessage, data: st.DataObject) -> None:
-    wire = to_wire(message)
+    wire = message.message()
     name = data.draw(st.sampled_from(sorted(wire.head)))
     head = {**wire.head, name: data.draw(junk)}
     try:
-        decoded = from_wire_untrusted(Message(wire.kind, head, data.draw(st.binary(max_size=30))))
+        decoded = read_untrusted(Message(wire.kind, head, data.draw(st.binary(max_size=30))))
     except BadFrame:
         return
     assert type(decoded) is type(message)
@@ -193,15 +197,21 @@ def test_a_step_that_cannot_be_is_refused(change: dict[str, object]) -> None:
         remaining_ms=1,
         reserve_tokens=1,
     )
-    wire = to_wire(step)
-    from_wire_untrusted(wire)
+    wire = step.message()
+    read_untrusted(wire)
     plan = msgpack.unpackb(wire.head["plan"])
     if change.keys() <= plan.keys():
         change = {"plan": msgpack.packb({**plan, **change})}
     with pytest.raises(BadFrame):
-        from_wire_untrusted(Message(wire.kind, {**wire.head, **change}, wire.body))
+        read_untrusted(Message(wire.kind, {**wire.head, **change}, wire.body))
 
 
 def test_an_unknown_kind_is_refused() -> None:
     with pytest.raises(BadFrame):
-        from_wire_untrusted(Message("chain.dance", {}))
+        read_untrusted(Message("chain.dance", {}))
+
+
+def test_a_long_detail_in_any_script_is_cut_to_what_a_head_holds() -> None:
+    lost = Lost(SESSION, 1, NODE, LayerRange(0, 1), LossReason.ENGINE, "模型" * 200)
+    (head,) = message_frames(1, lost.message())
+    assert read_untrusted(Message(head.kind, head.head)).detail.startswith("模型")

@@ -17,7 +17,7 @@ from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.inference.engine import Choice
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
 
@@ -48,11 +48,15 @@ class WorkerRoom:
                 epoch=1,
                 incarnation=0,
                 addresses=(),
-                digest=spec.digest,
-                arith=engine.info.arith,
-                num_layers=spec.num_layers,
-                layers=engine.info.layers,
-                generation=1,
+                offers=(
+                    Offer(
+                        digest=spec.digest,
+                        arith=engine.info.arith,
+                        num_layers=spec.num_layers,
+                        layers=engine.info.layers,
+                        generation=1,
+                    ),
+                ),
             )
             for node, engine in zip(self._nodes, engines, strict=True)
         ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshd.vocabulary import MB, Advert, Capability, LayerRange, Loading, ModelSpec, NodeId
+from meshd.vocabulary import MB, Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, Offer
 
 
 def spec(
@@ -48,10 +48,14 @@ def advert(
         epoch=1,
         incarnation=1,
         addresses=(),
-        model="m",
-        digest=digest,
-        num_layers=30,
-        layers=LayerRange(*layers) if layers else None,
-        loading=Loading(LayerRange(*loading), "loading", 0.1) if loading else None,
-        capability=Capability(capacity_mb=capacity_mb, layer_ms_1=layer_ms),  # type: ignore[arg-type]  # lies arrive too
+        capability=Capability(capacity_mb=capacity_mb, layer_ms_1=layer_ms),
+        offers=(
+            Offer(
+                model="m",
+                digest=digest,
+                num_layers=30,
+                layers=LayerRange(*layers) if layers else None,
+                loading=Loading(LayerRange(*loading), "loading", 0.1) if loading else None,
+            ),
+        ),
     )

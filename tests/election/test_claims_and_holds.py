@@ -11,21 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.election.claims import (
-    Claim,
-    ClaimBook,
-    Grants,
-    HoldAnswer,
-    HoldRequest,
-    hold_answer_untrusted,
-    hold_request_untrusted,
-    whom_to_ask,
-)
+from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
 from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.settings import ElectionSettings
 from meshd.errors import BadFrame
+from meshd.links.interface import Message
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec
 from tests.election.specs import advert, hash_spec, node, spec
+from tests.fakes.adverts import advert_with
 
 S = ElectionSettings()
 HALF, OTHER = LayerRange(0, 15), LayerRange(15, 30)
@@ -106,14 +100,14 @@ PLAIN = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=4) | st.dict
 
 @given(st.dictionaries(st.sampled_from(KEYS), PLAIN))
 def test_whatever_arrives_is_read_or_refused_by_name(data: dict[str, object]) -> None:
-    for read in (hold_request_untrusted, hold_answer_untrusted):
+    for read in (HoldRequest.read_untrusted, HoldAnswer.read_untrusted):
         with contextlib.suppress(BadFrame):
-            read(data)
+            read(Message(HoldRequest.KIND, data))
 
 
 def test_what_is_sent_is_read() -> None:
-    assert hold_request_untrusted(HoldRequest(7, HALF).wire()) == HoldRequest(7, HALF)
-    assert hold_answer_untrusted(HoldAnswer(7, False).wire()) == HoldAnswer(7, False)
+    assert HoldRequest.read_untrusted(HoldRequest(7, HALF).message()) == HoldRequest(7, HALF)
+    assert HoldAnswer.read_untrusted(HoldAnswer(7, False).message()) == HoldAnswer(7, False)
 
 
 @pytest.mark.parametrize(
@@ -130,7 +124,7 @@ def test_what_is_sent_is_read() -> None:
 )
 def test_questions_out_of_bounds(change: dict[str, object]) -> None:
     with pytest.raises(BadFrame):
-        hold_request_untrusted({**HoldRequest(7, HALF).wire(), **change})
+        HoldRequest.read_untrusted(Message(HoldRequest.KIND, {**HoldRequest(7, HALF).message().head, **change}))
 
 
 class Play:
@@ -154,7 +148,7 @@ class Play:
         self.room(*adverts)
 
     def room(self, *adverts: Advert, suspects: frozenset[Any] = frozenset()) -> None:
-        admitted = frozenset(a.node_id for a in adverts if a.layers)
+        admitted = frozenset(a.node_id for a in adverts if a.offer.layers)
         self.elector.room(RoomView(adverts, admitted, suspects), self.now)
 
     def until(self, kind: type) -> Any:
@@ -333,7 +327,7 @@ def test_a_range_is_not_offered_smaller_while_who_takes_the_rest_only_loads_it()
         play.now = play.elector.deadline()
         assert play.elector.tick(play.now) == []
         slowly = Loading(LayerRange(8, 30), "loading", play.now / 1e6)
-        play.room(SLOW, replace(loads, loading=slowly))
+        play.room(SLOW, advert_with(loads, loading=slowly))
     assert (play.elector.held, play.elector.taking) == (WIDE, None)
     play.room(SLOW, advert(2, 3000, (8, 30), layer_ms=3.0))
     assert play.until(AskHold).request.layers == GIVEN

@@ -12,8 +12,8 @@ import trio
 import trio.testing
 
 from meshd.directory import Directory, Member
-from meshd.election.claims import HoldAnswer, hold_request_untrusted
-from meshd.election.service import HOLD, ElectionService, taking_part
+from meshd.election.messages import HoldAnswer, HoldRequest
+from meshd.election.service import ElectionService, taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import LinkLost
 from meshd.eventlog import EventLog
@@ -138,13 +138,13 @@ def test_a_promise_is_judged_by_the_room_as_it_is_when_it_comes() -> None:
 
         async def open(self, message: Message) -> Peer:
             await trio.lowlevel.checkpoint()
-            self.asked = hold_request_untrusted(message.head)
+            self.asked = HoldRequest.read_untrusted(message)
             return self
 
         async def receive(self) -> Message:
             await trio.lowlevel.checkpoint()
             rooms[:] = rooms[:1]
-            return Message(HOLD, HoldAnswer(self.asked.ask_id, granted=True).wire())
+            return HoldAnswer(self.asked.ask_id, granted=True).message()
 
         def cancel(self) -> None:
             """Nothing is under way."""

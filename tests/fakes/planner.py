@@ -29,7 +29,12 @@ class FakePlanner:
             return PlannedRoute(hops, "pinned", "pinned")
         found = self._walk(directory, digest, LayerRange(0, num_layers), frozenset(), "")
         if found is None:
-            held = {i for m in directory.holders(digest) if m.advert.layers for i in range(*m.advert.layers.json())}
+            held = {
+                i
+                for m in directory.holders(digest)
+                if m.advert.offer.layers
+                for i in range(*m.advert.offer.layers.json())
+            }
             missing = _ranges([i for i in range(num_layers) if i not in held])
             raise StageUnavailable(missing)
         return PlannedRoute(found, "cold", "->".join(hop.node_id[:4] for hop in found))
@@ -63,7 +68,7 @@ class FakePlanner:
         return self._extend(members, layers.start, layers.end, arith)
 
     def _extend(self, members: list[Member], at: int, end: int, arith: str) -> Route | None:
-        hops = self._order([_hop(m, at, end) for m in members if m.advert.layers and at in m.advert.layers])
+        hops = self._order([_hop(m, at, end) for m in members if m.advert.offer.layers and at in m.advert.offer.layers])
         hops.sort(key=lambda hop: -hop.layers.end)
         for hop in hops:
             if hop.layers.end == end:
@@ -77,7 +82,7 @@ class FakePlanner:
         hops, at = [], 0
         for node in pinned:
             member = directory.get(node)
-            if member is None or member.advert.layers is None or at not in member.advert.layers:
+            if member is None or member.advert.offer.layers is None or at not in member.advert.offer.layers:
                 raise BadRoute(f"{node} does not hold layer {at}")
             hops.append(_hop(member, at, num_layers))
             at = hops[-1].layers.end
@@ -87,8 +92,8 @@ class FakePlanner:
 
 
 def _hop(member: Member, at: int, end: int) -> Hop:
-    assert member.advert.layers is not None
-    return Hop(member.node_id, LayerRange(at, min(end, member.advert.layers.end)), member.advert.generation)
+    assert member.advert.offer.layers is not None
+    return Hop(member.node_id, LayerRange(at, min(end, member.advert.offer.layers.end)), member.advert.offer.generation)
 
 
 def _ranges(layers: list[int]) -> list[LayerRange]:

@@ -15,6 +15,7 @@ from meshd.gossip.messages import MAX_COUNT, Accusation, Jam, Kind, SignedAdvert
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
+from tests.fakes.adverts import advert_with
 from tests.gossip.world import ADVERT, HEALTH, stated
 from tests.sim.gossip_net import endpoint, fake_sign, fake_verify, node_id
 
@@ -302,18 +303,20 @@ def test_what_cannot_be_read_changes_nothing() -> None:
 
 def test_progress_of_loading_is_told_at_most_every_two_seconds() -> None:
     c = met(1)
-    loading = replace(advert(0), loading=Loading(LayerRange(0, 9), "fetching", 0.0))
+    loading = advert_with(advert(0), loading=Loading(LayerRange(0, 9), "fetching", 0.0))
     c.set_advert(loading, 1.0)
     told = c.advert.incarnation
     for tenth in range(1, 10):
-        assert loading.loading is not None
-        c.set_advert(replace(loading, loading=replace(loading.loading, progress=tenth / 10)), 1.0 + tenth / 10)
+        assert loading.offer.loading is not None
+        c.set_advert(
+            advert_with(loading, loading=replace(loading.offer.loading, progress=tenth / 10)), 1.0 + tenth / 10
+        )
     assert c.advert.incarnation == told
     while c.deadline() <= 3.1:
         c.tick(c.deadline())
     assert c.advert.incarnation == told + 1
-    assert c.advert.loading is not None
-    assert c.advert.loading.progress == 0.9
+    assert c.advert.offer.loading is not None
+    assert c.advert.offer.loading.progress == 0.9
 
 
 def test_draining_and_leaving_are_told_to_everybody_directly() -> None:
@@ -487,12 +490,12 @@ def test_an_address_that_was_ours_is_tried_again_once_we_have_others() -> None:
 def test_progress_that_waited_is_newer_than_a_refutation() -> None:
     """Two statements of one incarnation would be a cloned device to whoever sees both, its owner first."""
     c = met(1)
-    loading = replace(c.advert, loading=Loading(LayerRange(0, 8), "loading", 0.1))
+    loading = advert_with(c.advert, loading=Loading(LayerRange(0, 8), "loading", 0.1))
     c.set_advert(loading, 1.0)
-    c.set_advert(replace(loading, loading=Loading(LayerRange(0, 8), "loading", 0.5)), 1.1)  # waits for its time
+    c.set_advert(advert_with(loading, loading=Loading(LayerRange(0, 8), "loading", 0.5)), 1.1)  # waits for its time
     c.receive(accusing(1, 0, incarnation=c.advert.incarnation), node_id(1), endpoint(1), 1.2)
     refuted = c.advert
-    while c.advert.loading is not None and c.advert.loading.progress < 0.5:
+    while c.advert.offer.loading is not None and c.advert.offer.loading.progress < 0.5:
         c.tick(c.deadline())
     assert c.advert.incarnation > refuted.incarnation
 

@@ -26,9 +26,10 @@ from meshd.gossip.messages import (
     SignedAdvert,
 )
 from meshd.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
-from meshd.vocabulary import Advert, Endpoint, Health
+from meshd.vocabulary import Advert, Endpoint, Health, understands
+from tests.fakes.adverts import advert_with
 from tests.gossip.world import ADVERT, HEALTH, ME, OTHER, THIRD, adverts, healths, stated
-from tests.sim.gossip_net import fake_verify
+from tests.sim.gossip_net import fake_sign, fake_verify
 
 FIXTURES = Path(__file__).parent / "fixtures"
 
@@ -54,8 +55,8 @@ def payload() -> bytes:
     )
 
 
-def expected() -> Datagram:
-    said, blob = stated(ADVERT)
+def expected(signed=None) -> Datagram:
+    said, blob = signed or stated(ADVERT)
     record = messages.HealthRecord(messages.who(OTHER), 1.5, HEALTH)
     return Datagram(
         1,
@@ -86,8 +87,12 @@ def test_the_seal_fits_beside_the_largest_payload() -> None:
 
 def test_recorded_frames_of_this_version_are_still_read() -> None:
     """The files were written by the first version; a later one must read them as they are."""
-    assert messages.datagram_untrusted((FIXTURES / "wire1_ping.bin").read_bytes()) == expected()
-    said, blob = stated(ADVERT)
+    blob = (FIXTURES / "wire1_advert.bin").read_bytes()
+    said = messages.make(OTHER, 3, 2, messages.short_hash(blob), left=False, sign=fake_sign(OTHER))
+    assert messages.datagram_untrusted((FIXTURES / "wire1_ping.bin").read_bytes()) == expected((said, blob))
+    recorded = msgpack.unpackb(blob)
+    recorded["c"][4] = []  # a list that no daemon ever filled
+    assert messages.encode_advert(ADVERT) == msgpack.packb(recorded)
     assert (FIXTURES / "wire1_statement.bin").read_bytes() == said.encoded
     read, body, signature = messages.read_untrusted((FIXTURES / "wire1_statement.bin").read_bytes())
     assert read == said
@@ -125,7 +130,7 @@ def test_missing_keys_have_defaults() -> None:
 
 def test_of_a_version_further_away_only_the_version_is_read() -> None:
     assert messages.datagram_untrusted(msgpack.packb({0: 7, 1: ["not", "a", "kind"]})) == Datagram(7, Kind.NONE)
-    assert [v for v in range(10) if messages.understands(v)] == [0, 1, 2]
+    assert [v for v in range(10) if understands(v)] == [0, 1, 2]
 
 
 @settings(max_examples=40)
@@ -134,12 +139,8 @@ def test_an_advert_always_fits_and_loses_only_its_tail(advert: Advert) -> None:
     blob = messages.encode_advert(advert)
     assert len(blob) <= messages.ADVERT_BYTES
     read = messages.advert_untrusted(blob, advert.node_id, advert.epoch, advert.incarnation)
-    models = read.capability.models
     assert read.addresses == advert.addresses[: len(read.addresses)]
-    assert models == advert.capability.models[: len(models)]
-    kept = replace(
-        advert, addresses=read.addresses, http=read.http, capability=replace(advert.capability, models=models)
-    )
+    kept = replace(advert, addresses=read.addresses, http=read.http)
     assert read == kept
 
 
@@ -148,13 +149,7 @@ def test_twelve_interfaces_of_both_families_fit_one_datagram() -> None:
     many = tuple(Endpoint(f"10.{i}.0.2", 8091) for i in range(12)) + tuple(
         Endpoint(f"2001:db8:{i:x}::1234:5678:9abc:def0", 8091) for i in range(12)
     )
-    advert = replace(
-        ADVERT,
-        addresses=many,
-        name="n" * 64,
-        model="o" * 100 + "/" + "m" * 99,
-        capability=replace(ADVERT.capability, models=tuple(f"{i:064x}" for i in range(40))),
-    )
+    advert = advert_with(ADVERT, addresses=many, name="n" * 64, model="o" * 100 + "/" + "m" * 99)
     said, blob = stated(advert)
     packed = messages.assemble(
         Kind.PING,
@@ -220,3 +215,11 @@ def test_too_long_and_too_deep_are_refused_before_they_are_read() -> None:
         messages.datagram_untrusted(b"\x91" * 1000 + b"\x00")
     with pytest.raises(BadDatagram):
         messages.datagram_untrusted(b"\xdf\xff\xff\xff\xff")
+
+
+def test_further_offers_travel_under_a_key_that_released_nodes_ignore() -> None:
+    both = replace(ADVERT, offers=(ADVERT.offer, replace(ADVERT.offer, model="second", digest="ab" * 32)))
+    blob = messages.encode_advert(both)
+    assert messages.advert_untrusted(blob, OTHER, 3, 2) == both
+    known = {key: value for key, value in msgpack.unpackb(blob).items() if key != "o"}
+    assert msgpack.packb(known) == messages.encode_advert(ADVERT)

@@ -198,7 +198,7 @@ def test_d09_forty_peers_with_many_addresses_all_fit(monkeypatch: pytest.MonkeyP
 
     def many(self: SimNet, node: object) -> object:
         advert = plain(self, node)  # type: ignore[arg-type]  # the wrapped method's own argument
-        others = tuple(endpoint(advert.num_layers, i) for i in range(100, 123))
+        others = tuple(endpoint(advert.offer.num_layers, i) for i in range(100, 123))
         return replace(advert, addresses=(*advert.addresses, *others))
 
     monkeypatch.setattr(SimNet, "advert", many)

@@ -25,7 +25,7 @@ from meshd.identity.node_key import NodeKey, Signer, verify_untrusted
 from meshd.identity.sealed import Opener, Sealer
 from meshd.links.handshake import LinkTls
 from meshd.links.pool import LinkPool, listen
-from meshd.vocabulary import Advert, Endpoint, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
 
 RING = KeyRing((MeshKey(b"m" * 32),))
 LOOPBACK = Endpoint("127.0.0.1", 0)
@@ -138,7 +138,7 @@ async def room(*devices: Device, **kwargs: Any) -> AsyncIterator[trio.Nursery]:
 
 
 async def start(nursery: trio.Nursery, device: Device, join: tuple[Endpoint, ...], **kwargs: Any) -> None:
-    options = GossipOptions(join=join, mdns=False, sample_health=kwargs.pop("sample_health", False))
+    options = GossipOptions(join=join, mdns=False)
     kwargs.setdefault("options", options)
     await nursery.start(lambda task_status: device.run(**kwargs, task_status=task_status))
 
@@ -146,7 +146,8 @@ async def start(nursery: trio.Nursery, device: Device, join: tuple[Endpoint, ...
 def test_devices_find_each_other_and_notice_a_death_and_a_return() -> None:
     async def main() -> None:
         a, b, c = devices = [Device(name) for name in "abc"]
-        async with room(*devices, sample_health=True) as nursery:
+        async with room(*devices) as nursery:
+            b.service.set_health(Health(ram_total_mb=8))
             await a.until(lambda: a.members[b.node_id].health.ram_total_mb > 0)
             await a.until_hears(b)
             b.scope.cancel()
@@ -270,7 +271,7 @@ def test_remembered_peers_are_tried_at_the_next_start(tmp_path: Path) -> None:
         async with room(a) as nursery:
             path = tmp_path / "peers.json"
             seeds.write_peers(path, [a.endpoint])
-            await start(nursery, b, (), options=GossipOptions(mdns=False, sample_health=False, remembered=path))
+            await start(nursery, b, (), options=GossipOptions(mdns=False, remembered=path))
             await b.until(lambda: b.sees(a, NodeStatus.ALIVE))
             assert b.members[a.node_id].via == "remembered"
             nursery.cancel_scope.cancel()

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from meshd.gossip import messages
 from meshd.gossip.member import Belief, Rank
 from meshd.gossip.messages import Statement
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId
+from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId, Offer
 from tests.sim.gossip_net import fake_sign, node_id
 
 ME, OTHER, THIRD = node_id(0), node_id(1), node_id(2)
@@ -23,17 +23,21 @@ ADVERT = Advert(
     http=Endpoint("192.168.1.20", 8090),
     version="0.1.0",
     wire=1,
-    model="smollm2-135m",
-    digest=hashlib.sha256(b"weights").hexdigest(),
-    dtype="bf16",
-    arith="5f2a91c0",
-    num_layers=30,
-    layers=LayerRange(0, 15),
-    generation=4,
-    loading=Loading(LayerRange(15, 30), "fetching", 0.25),
-    capability=Capability("cpu", 2400, 1.25, 3.5, (hashlib.sha256(b"weights").hexdigest(),)),
+    capability=Capability("cpu", 2400, 1.25, 3.5),
     entry=True,
     draining=False,
+    offers=(
+        Offer(
+            model="smollm2-135m",
+            digest=hashlib.sha256(b"weights").hexdigest(),
+            dtype="bf16",
+            arith="5f2a91c0",
+            num_layers=30,
+            layers=LayerRange(0, 15),
+            generation=4,
+            loading=Loading(LayerRange(15, 30), "fetching", 0.25),
+        ),
+    ),
 )
 
 HEALTH = Health(
@@ -82,25 +86,31 @@ adverts = st.builds(
     http=st.none() | endpoints,
     version=st.text(max_size=20),
     wire=st.integers(1, 5),
-    model=st.text(alphabet="abc/@._-0", max_size=200),
-    digest=digests,
-    dtype=st.sampled_from(["", "bf16", "int8"]),
-    arith=st.text(alphabet="0123456789abcdef", max_size=16),
-    num_layers=st.integers(0, 200),
-    layers=st.none() | ranges,
-    generation=st.integers(0, 1000),
-    loading=st.none()
-    | st.builds(Loading, ranges, st.sampled_from(["claimed", "fetching"]), st.integers(0, 100).map(lambda p: p / 100)),
     capability=st.builds(
         Capability,
         st.sampled_from(["cpu", "cuda", "mps"]),
         st.integers(0, 1 << 20),
         st.integers(0, 10**6).map(lambda us: us / 1000),
         st.integers(0, 10**6).map(lambda us: us / 1000),
-        st.lists(digests, max_size=40).map(tuple),
     ),
     entry=st.booleans(),
     draining=st.booleans(),
+    offers=st.tuples(
+        st.builds(
+            Offer,
+            model=st.text(alphabet="abc/@._-0", max_size=200),
+            digest=digests,
+            dtype=st.sampled_from(["", "bf16", "int8"]),
+            arith=st.text(alphabet="0123456789abcdef", max_size=16),
+            num_layers=st.integers(0, 200),
+            layers=st.none() | ranges,
+            generation=st.integers(0, 1000),
+            loading=st.none()
+            | st.builds(
+                Loading, ranges, st.sampled_from(["claimed", "fetching"]), st.integers(0, 100).map(lambda p: p / 100)
+            ),
+        ).filter(lambda offer: offer != Offer())
+    ),
 )
 
 healths = st.builds(

@@ -9,8 +9,10 @@ import sys
 import time
 from typing import Any
 
+import msgpack
+
 from meshd.errors import ModelRefused
-from meshd.inference.engine import Ran
+from meshd.inference.engine import Ran, Run
 from meshd.inference.worker import messages, process
 from meshd.inference.worker.link import Withdrawn, WorkerCall, WorkerLink
 from meshd.links.interface import Message
@@ -18,7 +20,7 @@ from meshd.links.interface import Message
 
 def main() -> None:
     withdrawn = 0
-    link = WorkerLink(socket.socket(fileno=int(sys.argv[1])), lambda: {"tick": 7, "runs": withdrawn})
+    link = WorkerLink(socket.socket(fileno=int(sys.argv[1])), lambda: {"tick": 7, "counters": {"runs": withdrawn}})
     link.start()
     print("a fake worker starts", file=sys.stderr)
     while True:
@@ -31,17 +33,19 @@ def main() -> None:
 
 def answer(link: WorkerLink, call: WorkerCall) -> None:
     match call.message.kind:
-        case messages.LOAD:
+        case messages.WorkerConfig.KIND:
             load(link, call)
-        case messages.RUN:
-            run = messages.run_untrusted(call.message)
+        case Run.KIND:
+            run = Run.read_untrusted(call.message)
             if run.session == "die":
                 print("the tensor was too heavy", file=sys.stderr, flush=True)
                 os._exit(3)
             if run.session != "hang":
-                link.reply(call.stream, messages.ran_message(Ran(run.rows)))
+                link.reply(call.stream, Ran(run.rows).message())
         case _:
-            link.reply(call.stream, Message(messages.ROWS, body=call.message.body))
+            link.reply(
+                call.stream, Message(messages.Rows.KIND, body=msgpack.unpackb(call.message.body).get("rows", b""))
+            )
 
 
 def load(link: WorkerLink, call: WorkerCall) -> None:
@@ -55,9 +59,9 @@ def load(link: WorkerLink, call: WorkerCall) -> None:
             time.sleep(600)
         case _:
             for part in (0.0, 0.5, 1.0):
-                link.send(call.stream, Message(messages.PROGRESS, {"part": part}))
+                link.send(call.stream, messages.LoadProgress(part).message())
             loaded = messages.Loaded("bf16", "fake", True, 2, 9, 0.5, 1.5, 0, ("slow",))
-            link.reply(call.stream, messages.loaded_message(loaded))
+            link.reply(call.stream, loaded.message())
 
 
 def load_counting(_config: messages.WorkerConfig, _progress: process.Progress) -> tuple[Any, messages.Loaded]:

@@ -11,6 +11,7 @@ import trio
 from meshd.errors import NeedRows
 from meshd.inference.engine import EngineInfo
 from meshd.inference.worker.client import WorkerEngine
+from meshd.inference.worker.messages import ReadBoundary
 from meshd.links.frame import MAX_BODY_BYTES
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -25,7 +26,8 @@ def engine_with(have: int, asked: list[tuple[int, int]], spec: ModelSpec = SPEC)
 
     async def call(message: Message) -> Message:
         await trio.lowlevel.checkpoint()
-        start, end = message.head["start"], message.head["end"]
+        ask = ReadBoundary.read_untrusted(message)
+        start, end = ask.start, ask.start + ask.n
         asked.append((start, end))
         if end > have:
             raise NeedRows(have)

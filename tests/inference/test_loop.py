@@ -23,13 +23,16 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import Opening, Ran, Run, Sampling
+from meshd.inference.engine import EngineHealth, Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.sessions import SILENT_S
 from meshd.inference.worker.stage import Item
+from meshd.links.codec import (
+    convert_untrusted,
+)
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -160,7 +163,7 @@ class Bench:
     def run(self, session: str, start: int, ids: Sequence[int], **more: Any) -> int:
         fields: dict[str, Any] = {"layers": FRONT, "emit": 1, "prompt_len": len(ids), **more}
         rows = fields.pop("rows", struct.pack(f"<{len(ids)}i", *ids))
-        return self.ask(messages.run_message(Run(SessionId(session), start=start, n=len(ids), rows=rows, **fields)))
+        return self.ask(Run(SessionId(session), start=start, n=len(ids), rows=rows, **fields).message())
 
     def turns(self, count: int = 1) -> None:
         for _ in range(count):
@@ -170,7 +173,7 @@ class Bench:
         assert stream not in self.desk.errors, self.desk.errors[stream]
         reply = self.desk.replies[stream]
         assert reply is not None
-        return messages.ran_untrusted(reply)
+        return Ran.read_untrusted(reply)
 
     def error(self, stream: int) -> Exception:
         return self.desk.errors[stream]
@@ -249,11 +252,11 @@ PROMPT = [i % 12 for i in range(70)]
 
 def asked_again(bench: Bench, session: str, row: bytes, **more: Any) -> Ran:
     """Open a session with `PROMPT`, all of which is kept, and run its last position alone."""
-    opened = bench.ask(messages.open_message(opening_of(session, more["layers"])))
+    opened = bench.ask(opening_of(session, more["layers"]).message())
     bench.turns()
     reply = bench.desk.replies[opened]
     assert reply is not None
-    assert reply.head == {"have": 69}
+    assert messages.Positions.read_untrusted(reply).have == 69
     stream = bench.run(session, 69, PROMPT[69:], rows=row, prompt_len=70, **more)
     bench.turns()
     return bench.ran(stream)
@@ -267,11 +270,11 @@ def opening_of(session: str, layers: LayerRange) -> Opening:
 def test_a_prompts_last_row_is_computed_once_for_all_who_ask_the_same(layers: LayerRange) -> None:
     bench = Bench(prefix_bytes=50_000)
     rows = [struct.pack("<2f", i, 7) if layers == BACK else struct.pack("<i", i) for i in PROMPT]
-    bench.ask(messages.open_message(opening_of("first", layers)))
+    bench.ask(opening_of("first", layers).message())
     first = bench.run("first", 0, PROMPT, layers=layers, emit=70, rows=b"".join(rows))
     bench.turns()
     end = bench.ran(first).rows[-8:]
-    bench.ask(Message(messages.DROP, {"session": "first"}))
+    bench.ask(messages.DropSession("first").message())
     bench.turns()
     computed = len(bench.stage.batches)
     again = asked_again(bench, "again", rows[69], layers=layers)
@@ -290,26 +293,24 @@ def test_a_stage_that_splits_no_block_gets_whole_ones_and_keeps_whole_ones(monke
     for length, have, batches in ((70, 64, [[70], [70]]), (128, 64, [[64], [64]]), (64, 0, [[64], [64]])):
         bench = Bench(prefix_bytes=50_000, prefill_rows=100)
         for session in ("first", "again"):
-            opened = bench.ask(
-                messages.open_message(Opening(SessionId(session), FRONT, "somebody", ids[: 4 * length], length))
-            )
+            opened = bench.ask(Opening(SessionId(session), FRONT, "somebody", ids[: 4 * length], length).message())
             bench.run(session, 0, [1] * length, layers=FRONT)
             bench.turns(2)
-            bench.ask(Message(messages.DROP, {"session": session}))
+            bench.ask(messages.DropSession(session).message())
             bench.turns()
         reply = bench.desk.replies[opened]
         assert reply is not None
-        assert reply.head == {"have": have}
+        assert messages.Positions.read_untrusted(reply).have == have
         assert bench.stage.batches[:2] == batches
 
 
 def test_what_is_drawn_of_a_known_last_row_is_each_requests_own() -> None:
     bench = Bench(prefix_bytes=50_000)
     row = struct.pack("<i", PROMPT[69])
-    bench.ask(messages.open_message(opening_of("first", WHOLE)))
+    bench.ask(opening_of("first", WHOLE).message())
     bench.run("first", 0, PROMPT, layers=WHOLE, sampling=Sampling())
     bench.turns()
-    bench.ask(Message(messages.DROP, {"session": "first"}))
+    bench.ask(messages.DropSession("first").message())
     bench.turns()
     computed = len(bench.stage.batches)
     drawn = [
@@ -348,7 +349,7 @@ def test_outcomes_that_are_errors() -> None:
     far = bench.run("g", 200, [1])
     big = bench.run("h", 0, [1], reserve_tokens=5000)
     odd = bench.ask(Message("dance"))
-    torn = bench.ask(Message(messages.RUN, {}))
+    torn = bench.ask(Message(Run.KIND, {}))
     fine = bench.run("i", 0, [1])
     bench.turns()
     error = bench.error(gap)
@@ -408,10 +409,9 @@ def test_boundary_rows_drop_and_withdrawal() -> None:
     bench = Bench()
     bench.run("a", 0, [1, 2, 3])
     bench.turns()
-    head = {"session": "a", "layers": FRONT.json(), "start": 1, "end": 3}
-    sent = bench.ask(Message(messages.BOUNDARY, head))
-    ahead = bench.ask(Message(messages.BOUNDARY, {**head, "end": 4}))
-    other = bench.ask(Message(messages.BOUNDARY, {**head, "layers": WHOLE.json()}))
+    sent = bench.ask(messages.ReadBoundary("a", FRONT, 1, 2).message())
+    ahead = bench.ask(messages.ReadBoundary("a", FRONT, 1, 3).message())
+    other = bench.ask(messages.ReadBoundary("a", WHOLE, 1, 2).message())
     bench.turns()
     reply = bench.desk.replies[sent]
     assert reply is not None
@@ -421,7 +421,7 @@ def test_boundary_rows_drop_and_withdrawal() -> None:
     assert error.have == 3
     assert isinstance(bench.error(other), NeedRows)
     late = bench.run("a", 3, [4])
-    dropped = bench.ask(Message(messages.DROP, {"session": "a"}))
+    dropped = bench.ask(messages.DropSession("a").message())
     left = bench.run("b", 0, [5])
     bench.desk.inbox.append(Withdrawn(left))
     bench.turns(2)
@@ -433,9 +433,9 @@ def test_boundary_rows_drop_and_withdrawal() -> None:
 
 def test_stateless_calls() -> None:
     bench = Bench()
-    forward = bench.ask(Message(messages.FORWARD, {"layers": FRONT.json(), "n": 2}, struct.pack("<2i", 1, 2)))
-    logits = bench.ask(Message(messages.LM_HEAD, {"n": 1}, floats((3, 0))))
-    wrong = bench.ask(Message(messages.LM_HEAD, {"n": 2}, floats((3, 0))))
+    forward = bench.ask(messages.Forward(FRONT, 2, struct.pack("<2i", 1, 2)).message())
+    logits = bench.ask(messages.LmHead(1, floats((3, 0))).message())
+    wrong = bench.ask(messages.LmHead(2, floats((3, 0))).message())
     bench.turns(3)
     answer = bench.desk.replies[forward]
     assert answer is not None
@@ -452,7 +452,7 @@ def test_silent_sessions_end_and_vitals_tell() -> None:
     bench.turns()
     assert (bench.vitals.sessions, bench.vitals.runs, bench.vitals.rows) == (1, 1, 3)
     assert bench.vitals.tokens_per_s > 0
-    assert messages.health_untrusted(bench.vitals.snapshot()).kv_used_bytes == 300
+    assert convert_untrusted(bench.vitals.snapshot(), EngineHealth).kv_used_bytes == 300
     tick = bench.vitals.tick
     bench.now = SILENT_S
     bench.turns()
@@ -500,4 +500,4 @@ def test_running_ahead_changes_no_answer(steps):
             assert decoded(ahead, session, start, ids) == decoded(plain, session, start, ids)
         else:
             for bench in (plain, ahead):
-                bench.ask(Message(messages.DROP, {"session": session}))
+                bench.ask(messages.DropSession(session).message())

@@ -213,7 +213,7 @@ def test_a_worker_in_an_endless_template_ends_with_its_daemon(tmp_path: Path) ->
     with subprocess.Popen(arguments, pass_fds=[theirs.fileno()]) as process:
         theirs.close()
         ours.recv(1000)  # its hello
-        ours.sendall(messages.pack({"op": "probe"}))
+        ours.sendall(messages.pack(messages.Inspect()))
         ours.close()
         assert process.wait(60) == 0
 

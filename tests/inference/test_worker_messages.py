@@ -1,21 +1,26 @@
 from __future__ import annotations
 
+import contextlib
 import math
 
+import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame
-from meshd.inference.engine import Choice, Ran, Run, Sampling
+from meshd.inference.engine import Choice, EngineHealth, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.messages import Loaded, WorkerConfig
+from meshd.links.codec import (
+    convert_untrusted,
+)
 from meshd.links.frame import FrameDecoder, encode, message_frames
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
 finite = st.floats(allow_nan=False, allow_infinity=False, width=32)
-ids = st.integers(0, (1 << 32) - 1)
+ids = st.integers(0, (1 << 31) - 1)
 samplings = st.builds(
     Sampling,
     temperature=st.floats(0, 100),
@@ -30,7 +35,7 @@ samplings = st.builds(
 )
 choices = st.builds(
     Choice,
-    position=ids,
+    position=st.integers(0, 1 << 24),
     token=ids,
     argmax=ids,
     logit=finite,
@@ -67,21 +72,21 @@ def over_the_wire(message: Message) -> Message:
 @settings(deadline=None)
 @given(runs())
 def test_run_survives_the_wire(run: Run) -> None:
-    assert messages.run_untrusted(over_the_wire(messages.run_message(run))) == run
+    assert Run.read_untrusted(over_the_wire(run.message())) == run
 
 
 @settings(deadline=None)
 @given(st.lists(choices, max_size=10), st.binary(max_size=100), st.floats(0, 1e6), st.integers(1, 64))
 def test_ran_survives_the_wire(drawn: list[Choice], rows: bytes, ms: float, batch: int) -> None:
     ran = Ran(rows=b"" if drawn else rows, choices=tuple(drawn), compute_ms=ms, queue_ms=ms, batch=batch)
-    assert messages.ran_untrusted(over_the_wire(messages.ran_message(ran))) == ran
+    assert Ran.read_untrusted(over_the_wire(ran.message())) == ran
 
 
 def test_load_and_its_answer_survive_the_wire() -> None:
     config = WorkerConfig("/" + "very-long/" * 40, LayerRange(3, 9), dtype="bf16", private_budget_bytes=5)
-    assert messages.config_untrusted(over_the_wire(messages.load_message(config))) == config
+    assert messages.WorkerConfig.read_untrusted(over_the_wire(config.message())) == config
     loaded = Loaded("bfloat16", "a1", True, 8, 9, 0.5, 1.5, 0, ("x" * 1000,))
-    assert messages.loaded_untrusted(over_the_wire(messages.loaded_message(loaded))) == loaded
+    assert messages.Loaded.read_untrusted(over_the_wire(loaded.message())) == loaded
 
 
 @pytest.mark.parametrize(
@@ -99,27 +104,25 @@ def test_load_and_its_answer_survive_the_wire() -> None:
         {"session": "x" * 65},
         {"session": 5},
         {"history": 100},
-        {"sampling": []},
+        {"sampling": [math.nan]},
         {"sampling": {"temperature": math.nan}},
     ],
 )
 def test_a_run_that_is_none_is_refused(change: dict[str, object]) -> None:
-    good = messages.run_message(Run(SessionId("s"), LayerRange(0, 2), 0, 3, 1, 3, bytes(12)))
+    good = Run(SessionId("s"), LayerRange(0, 2), 0, 3, 1, 3, bytes(12)).message()
     with pytest.raises(BadFrame):
-        messages.run_untrusted(Message("run", {**good.head, **change}, good.body))
+        Run.read_untrusted(Message("run", body=msgpack.packb({**msgpack.unpackb(good.body), **change})))
 
 
-@given(st.binary(max_size=100), st.integers(0, 5))
-def test_choices_from_any_bytes_raise_only_badframe(raw: bytes, count: int) -> None:
-    try:
-        decoded = messages.choices_untrusted(raw, count)
-    except BadFrame:
-        return
-    assert messages.pack_choices(decoded) == raw or any(c.logprob is None for c in decoded)
+@given(st.lists(choices, max_size=3), st.binary(max_size=20), st.integers(0, 200))
+def test_a_damaged_answer_raises_only_badframe(drawn, raw, at) -> None:
+    body = Ran(choices=tuple(drawn)).message().body
+    with contextlib.suppress(BadFrame):
+        Ran.read_untrusted(Message(Ran.KIND, body=body[:at] + raw + body[at + len(raw) :]))
 
 
 def test_health_of_a_worker_that_says_little() -> None:
-    health = messages.health_untrusted({"tick": 3, "new": "?"})
+    health = convert_untrusted({"tick": 3, "new": "?"}, EngineHealth)
     assert (health.tick, health.queue_depth, health.alive) == (3, 0, True)
     with pytest.raises(BadFrame):
-        messages.health_untrusted({"busy_ms": -1})
+        convert_untrusted({"busy_ms": -1}, EngineHealth)

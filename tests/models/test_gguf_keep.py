@@ -24,7 +24,9 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import MANIFEST_FILE, write_manifest
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore, StoredModel
-from meshd.sharing import messages
+from meshd.sharing.messages import (
+    ManifestRequest,
+)
 from meshd.vocabulary import LayerRange, NodeId
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
 from tests.sharing.test_fetch import Neighbour, Room
@@ -171,7 +173,7 @@ def test_layers_come_from_a_neighbour_and_an_older_version_gets_none(kept: Store
             assert stored.disk_bytes < 0.8 * kept.disk_bytes
 
             link = await room.links.get(neighbour.node_id)
-            stream = await link.open(Message(messages.MANIFEST, {"digest": kept.spec.digest}))
+            stream = await link.open(Message(ManifestRequest.KIND, {"digest": kept.spec.digest}))
             with pytest.raises(ModelNotFound):
                 await stream.receive()
 

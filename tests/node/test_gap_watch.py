@@ -13,14 +13,16 @@ from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.models.hash_model import parse_hash_model
 from meshd.node.alarms import GapWatch
-from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")
 SPEC = parse_hash_model("hash:12").spec
 
 
 def member(node: NodeId, layers: LayerRange, state: NodeStatus = NodeStatus.ALIVE) -> Member:
-    advert = Advert(node, "n", 1, 0, (Endpoint("127.0.0.1", 1),), digest=SPEC.digest, num_layers=12, layers=layers)
+    advert = Advert(
+        node, "n", 1, 0, (Endpoint("127.0.0.1", 1),), offers=(Offer(digest=SPEC.digest, num_layers=12, layers=layers),)
+    )
     return Member(advert, state, admitted=True)
 
 

@@ -14,7 +14,7 @@ from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import LocalModel
 from meshd.node.load_stage import StageLoader, cuts_for
 from meshd.node.placement import Placement
-from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId, NodeStatus, Offer
 
 ME = NodeId("f" * 32)
 
@@ -59,7 +59,9 @@ def test_the_worker_computes_what_the_digest_promises(
 def test_layers_are_cut_where_other_nodes_ranges_begin_and_end() -> None:
     def member(number: int, held: LayerRange | None, *, digest: str = "d", taking: LayerRange | None = None) -> Member:
         loading = Loading(taking, "claimed", 0.0) if taking else None
-        advert = Advert(NodeId(f"{number:032x}"), "n", 1, 1, (), digest=digest, layers=held, loading=loading)
+        advert = Advert(
+            NodeId(f"{number:032x}"), "n", 1, 1, (), offers=(Offer(digest=digest, layers=held, loading=loading),)
+        )
         return Member(advert, NodeStatus.ALIVE)
 
     room = Directory(ME).replace(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,10 +19,11 @@ from meshd.node.placement import Placement
 from meshd.node.serving import ServedModel, rooms_digest
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.election.specs import advert, node, spec
+from tests.fakes.adverts import advert_with
 
 
 def test_a_model_that_only_the_dead_served_is_not_the_rooms() -> None:
-    new = replace(advert(5, 200, digest="new"), model="new")
+    new = advert_with(advert(5, 200, digest="new"), model="new")
     old = [Member(advert(n, 200, (0, 15)), state=state) for n, state in ((2, NodeStatus.DEAD), (3, NodeStatus.LEFT))]
     foreign = [Member(advert(n, 200, (0, 15)), incompatible="speaks wire 9") for n in (4, 6)]
     assert rooms_digest(Directory(node(1)).replace([*old, *foreign, Member(new)])) == "new"
@@ -67,7 +67,7 @@ REFUSED = ModelRefused("no source has it")
     ("error", "join", "peers", "most"),
     [
         (REFUSED, (), [], 1),
-        (REFUSED, (), [Member(replace(advert(2, 200), digest=""))], 2),
+        (REFUSED, (), [Member(advert_with(advert(2, 200), digest=""))], 2),
         (REFUSED, (Endpoint("127.0.0.1", 9),), [], None),
         (LocalError("no network"), (), [], None),
     ],

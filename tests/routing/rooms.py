@@ -8,7 +8,7 @@ from typing import Any
 
 from meshd.directory import Directory, Member
 from meshd.routing.bandit import BanditPlanner
-from meshd.vocabulary import Advert, Capability, Health, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Capability, Health, LayerRange, NodeId, NodeStatus, Offer
 
 DIGEST = "d" * 64
 NAMES = {DIGEST: "smollm2-135m"}
@@ -37,13 +37,17 @@ def member(
         epoch=1,
         incarnation=1,
         addresses=(),
-        model="smollm2-135m",
-        digest=DIGEST,
-        arith=arith,
-        num_layers=total,
-        layers=LayerRange(*layers),
-        generation=1,
         capability=Capability(layer_ms_1=layer_ms),
+        offers=(
+            Offer(
+                model="smollm2-135m",
+                digest=DIGEST,
+                arith=arith,
+                num_layers=total,
+                layers=LayerRange(*layers),
+                generation=1,
+            ),
+        ),
     )
     return Member(advert, state, health or Health(), admitted, claim_ratio=claim_ratio)
 

@@ -61,7 +61,7 @@ def test_the_election_counts_an_overclaimer_with_what_it_delivers() -> None:
     )
     assert as_delivered(honest) == honest.advert
     assert as_delivered(boaster).capability.layer_ms_1 == pytest.approx(2.0)
-    assert as_delivered(boaster).layers == boaster.advert.layers
+    assert as_delivered(boaster).offer.layers == boaster.advert.offer.layers
 
 
 def test_an_overclaimer_gets_no_wider_range_than_its_measured_speed_earns() -> None:

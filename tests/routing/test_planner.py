@@ -10,7 +10,7 @@ from meshd.directory import Directory
 from meshd.errors import BadRoute, StageUnavailable
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.planner import PlannedRoute, Planner
-from meshd.vocabulary import Health, LayerRange, NodeStatus, Route
+from meshd.vocabulary import Health, LayerRange, NodeStatus, Offer, Route
 from tests.routing.rooms import DIGEST, change, member, node, room, rows, without
 
 R2 = (member(1, (0, 15)), member(2, (15, 30)))
@@ -105,7 +105,9 @@ def test_a_pinned_route_that_cannot_be_walked(pinned: tuple[int, ...], why: str)
     )
     other = directory.members[node(8)].advert
     directory = change(
-        directory, 8, advert=type(other)(node(8), "n8", 1, 1, (), digest="other", layers=LayerRange(15, 30))
+        directory,
+        8,
+        advert=type(other)(node(8), "n8", 1, 1, (), offers=(Offer(digest="other", layers=LayerRange(15, 30)),)),
     )
     with pytest.raises(BadRoute, match=why):
         planner().choose(directory, DIGEST, 30, pinned=tuple(node(i) for i in pinned), now=0.0)

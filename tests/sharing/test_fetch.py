@@ -21,7 +21,7 @@ from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.sharing import server, transfer
 from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
-from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
 
@@ -63,7 +63,7 @@ class Room:
                         epoch=n.epoch,
                         incarnation=1,
                         addresses=(Endpoint("127.0.0.1", 1),),
-                        digest=n.digest,
+                        offers=(Offer(digest=n.digest),),
                     ),
                     NodeStatus.ALIVE,
                 )

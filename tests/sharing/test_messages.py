@@ -10,10 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame
-from meshd.links.fields import digest_untrusted
 from meshd.links.interface import Message
-from meshd.sharing import messages as wire
-from meshd.sharing.messages import ShareOffer
+from meshd.sharing.messages import (
+    FilePiece,
+    FileRequest,
+    ManifestRequest,
+    PartsRequest,
+    ShareOffer,
+)
 from meshd.vocabulary import LayerRange
 
 OFFER = ShareOffer(
@@ -27,18 +31,18 @@ PLAIN = st.recursive(
 
 
 def test_round_trips() -> None:
-    assert wire.offer_untrusted(wire.offer_message(OFFER)) == OFFER
-    asked = wire.ask_parts("d" * 32, [("a" * 500, 0), ("b", 1 << 40)])
-    assert wire.parts_untrusted(asked) == [("a" * 500, 0), ("b", 1 << 40)]
-    assert digest_untrusted(asked.head) == "d" * 32
-    assert wire.file_untrusted(wire.ask_file("d", "config.json")) == "config.json"
-    assert wire.piece_untrusted(wire.piece_message(3, 70, b"xy")) == (3, 70, b"xy")
+    assert ShareOffer.read_untrusted(OFFER.message()) == OFFER
+    asked = PartsRequest("d" * 32, [("a" * 500, 0), ("b", 1 << 40)]).message()
+    assert PartsRequest.read_untrusted(asked).parts == [("a" * 500, 0), ("b", 1 << 40)]
+    assert PartsRequest.read_untrusted(asked).digest == "d" * 32
+    assert FileRequest.read_untrusted(FileRequest("d", "config.json").message()).name == "config.json"
+    assert FilePiece.read_untrusted(FilePiece(3, 70, b"xy").message()) == FilePiece(3, 70, b"xy")
 
 
 @pytest.mark.parametrize("name", ["../config.json", "/etc/passwd", "pytorch_model.bin", "", None, 7, ["config.json"]])
 def test_no_other_file_is_given_out(name: Any) -> None:
     with pytest.raises(BadFrame):
-        wire.file_untrusted(Message(wire.FILE, {"digest": "d", "name": name}))
+        FileRequest.read_untrusted(Message(FileRequest.KIND, {"digest": "d", "name": name}))
 
 
 @pytest.mark.parametrize(
@@ -47,7 +51,7 @@ def test_no_other_file_is_given_out(name: Any) -> None:
 )
 def test_damaged_lists_of_tensors_are_refused(parts: Any) -> None:
     with pytest.raises(BadFrame):
-        wire.parts_untrusted(Message(wire.PART, {"digest": "d"}, json.dumps(parts).encode()))
+        PartsRequest.read_untrusted(Message(PartsRequest.KIND, {"digest": "d"}, json.dumps(parts).encode()))
 
 
 @pytest.mark.parametrize(
@@ -65,24 +69,24 @@ def test_damaged_lists_of_tensors_are_refused(parts: Any) -> None:
     ],
 )
 def test_damaged_offers_are_refused(change: dict[str, Any]) -> None:
-    message = wire.offer_message(OFFER)
+    message = OFFER.message()
     with pytest.raises(BadFrame):
-        wire.offer_untrusted(Message(message.kind, {**message.head, **change}, message.body))
+        ShareOffer.read_untrusted(Message(message.kind, {**message.head, **change}, message.body))
 
 
 @given(
-    st.sampled_from(["manifest", "piece", "x"]),
+    st.sampled_from(["manifest", "piece", "models.manifest", "models.file", "models.part", "x"]),
     st.dictionaries(st.sampled_from(["name", "dtype", "held", "files", "rehearsal", "i", "at", "digest"]), PLAIN),
     st.binary(max_size=64),
 )
 def test_nothing_but_badframe_is_raised(kind: str, head: dict[str, Any], body: bytes) -> None:
     message = Message(kind, head, body)
     for read in (
-        wire.offer_untrusted,
-        wire.piece_untrusted,
-        wire.parts_untrusted,
-        wire.file_untrusted,
-        lambda asked: digest_untrusted(asked.head),
+        ShareOffer.read_untrusted,
+        FilePiece.read_untrusted,
+        PartsRequest.read_untrusted,
+        FileRequest.read_untrusted,
+        ManifestRequest.read_untrusted,
     ):
         try:
             read(message)

@@ -13,7 +13,11 @@ import trio.testing
 from meshd.links.interface import Message
 from meshd.models.shard import IncomingShard, WantedTensor
 from meshd.sharing import transfer as transfers
-from meshd.sharing.messages import PIECE_BYTES, parts_untrusted, piece_message
+from meshd.sharing.messages import (
+    PIECE_BYTES,
+    FilePiece,
+    PartsRequest,
+)
 from meshd.sharing.transfer import PeerSource, Transfer
 from meshd.vocabulary import NodeId
 
@@ -30,8 +34,8 @@ class Neighbour:
     async def open(self, question: Message, *, bulk: bool) -> Neighbour:
         assert bulk
         self._pieces = [
-            piece_message(index, at, bytes(min(PIECE_BYTES, SIZE - at)))
-            for index, (_, offset) in enumerate(parts_untrusted(question))
+            FilePiece(index, at, bytes(min(PIECE_BYTES, SIZE - at))).message()
+            for index, (_, offset) in enumerate(PartsRequest.read_untrusted(question))
             for at in range(offset, SIZE, PIECE_BYTES)
         ]
         return self

@@ -23,7 +23,7 @@ from meshd.chain.session import Session
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.hash_engine import HashSessions, HashStage
-from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, SessionId
+from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer, SessionId
 from tests.fakes.planner import FakePlanner
 
 DIGEST = "hash-model"
@@ -133,12 +133,16 @@ class SimRoom:
                     epoch=n.epoch,
                     incarnation=0,
                     addresses=(),
-                    digest=DIGEST,
-                    arith=n.arith,
-                    num_layers=self.num_layers,
-                    layers=n.layers,
-                    generation=n.generation,
                     draining=n.draining,
+                    offers=(
+                        Offer(
+                            digest=DIGEST,
+                            arith=n.arith,
+                            num_layers=self.num_layers,
+                            layers=n.layers,
+                            generation=n.generation,
+                        ),
+                    ),
                 ),
                 state=NodeStatus.ALIVE,
                 admitted=True,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import count
 from random import Random
 
@@ -18,6 +18,7 @@ from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, L
 from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
 from tests.election.specs import advert, node
+from tests.fakes.adverts import advert_with
 
 GOSSIP_S = 0.3
 SUSPECT_S = 2.0
@@ -187,13 +188,13 @@ class Room:
             if silent >= SUSPECT_S:
                 suspects.add(key)
             adverts.append(each.advert)
-        admitted = frozenset(a.node_id for a in adverts if a.layers is not None and self.proves)
+        admitted = frozenset(a.node_id for a in adverts if a.offer.layers is not None and self.proves)
         return RoomView(tuple(adverts), admitted, frozenset(suspects))
 
     def _publish(self, each: SimNode) -> None:
         taking = each.elector.taking
         loading = Loading(taking[0], taking[1], taking[2]) if taking and taking[1] in {"loading", "restoring"} else None
-        fresh = replace(each.advert, layers=each.serving, loading=loading, digest=self.spec.digest)
+        fresh = advert_with(each.advert, layers=each.serving, loading=loading, digest=self.spec.digest)
         if fresh != each.advert:
 
             def show() -> None:

@@ -22,7 +22,7 @@ from meshd.gossip.core import GossipCore
 from meshd.gossip.messages import ExchangeMessage, ExchangeStep, SignedAdvert
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, Rumours, SendDatagram
-from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
 
 SEAL_BYTES: Final = 60
 UDP_BYTES: Final = 28
@@ -171,14 +171,18 @@ class SimNet:
             addresses=(address,),
             http=Endpoint(address.host, 8090),
             version="0.1.0",
-            model="smollm2-135m",
-            digest=hashlib.sha256(b"model").hexdigest(),
-            dtype="bf16",
-            arith="a1b2c3d4",
-            num_layers=30,
-            layers=LayerRange(0, 15) if i % 2 else LayerRange(15, 30),
-            generation=1,
             entry=True,
+            offers=(
+                Offer(
+                    model="smollm2-135m",
+                    digest=hashlib.sha256(b"model").hexdigest(),
+                    dtype="bf16",
+                    arith="a1b2c3d4",
+                    num_layers=30,
+                    layers=LayerRange(0, 15) if i % 2 else LayerRange(15, 30),
+                    generation=1,
+                ),
+            ),
         )
 
     def kill(self, index: int) -> None:
@@ -391,7 +395,7 @@ class SimNet:
         self.at(there, arrived)
 
     def _exchange(self, node: SimNode, exchange: Exchange) -> None:
-        target = next((self.by_address[e] for e in messages.endpoints if e in self.by_address), None)
+        target = next((self.by_address[e] for e in exchange.endpoints if e in self.by_address), None)
         if target is None or target == node.index or node.core is None:
             return
         caller, me = node.core, node_id(node.index)

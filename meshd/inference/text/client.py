@@ -14,14 +14,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import trio
 
-from meshd.errors import Busy, CallerError, EngineFailed, MeshdError, ModelRefused
+from meshd.errors import BadFrame, Busy, CallerError, EngineFailed, MeshdError, ModelRefused
 from meshd.inference.process import Child
 from meshd.inference.text import messages as wire
 from meshd.inference.text.text import TemplateFacts
+from meshd.links.codec import unpack_untrusted
 
 TEMPLATE_S: Final = 2.0
 _START_S: Final = 60.0
@@ -29,6 +30,9 @@ _CALL_S: Final = 5.0
 _BYTES_PER_S: Final = 200_000  # a slow device's pace: longer texts get more time
 _MAX_WAITING: Final = 256
 _MODULE: Final = "meshd.inference.text.worker"
+
+
+_T = TypeVar("_T")
 
 
 class _Slow(Exception):
@@ -81,14 +85,13 @@ class TextEngine:
         return self._child.pid if self._child is not None else None
 
     async def encode(self, text: str, *, special: bool = False) -> list[int]:
-        answer = await self._call({"op": "encode", "text": text, "special": special}, _CALL_S)
-        return list(answer["ids"])
+        return await self._ids(wire.Encode(text, special), _CALL_S)
 
     async def chat(
         self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None
     ) -> list[int]:
-        request = {"op": "chat", "messages": [dict(message) for message in messages], "variables": variables or {}}
-        return list((await self._call(request, TEMPLATE_S))["ids"])
+        request = wire.Chat([dict(message) for message in messages], dict(variables or {}))
+        return await self._ids(request, TEMPLATE_S)
 
     async def decode(self, ids: Sequence[int]) -> str:
         wanted = _Decode(list(ids))
@@ -118,41 +121,37 @@ class TextEngine:
     async def _decode_all(self) -> None:
         """One call for all answers that have new tokens: they come with one step of the engine, so they come together."""
         wanted, self._decodes = self._decodes, []
-        request = {"op": "decode", "lists": [each.ids for each in wanted]}
-        texts: list[Any]
+        request = wire.Decode([each.ids for each in wanted])
+        texts: Sequence[str | wire.TextError | MeshdError]
         try:
-            texts = list((await self._locked_call(request, wire.pack(request), _CALL_S)).get("texts", ()))
+            texts = _expect(await self._locked_call(request, wire.pack(request), _CALL_S), wire.Decoded).texts
             if len(texts) != len(wanted):
                 raise EngineFailed("the text worker gave an answer of another length")
         except MeshdError as error:
             texts = [error] * len(wanted)
         for each, text in zip(wanted, texts, strict=True):
-            each.text = text if isinstance(text, str | MeshdError) else EngineFailed(text["message"])
+            each.text = text if isinstance(text, str | MeshdError) else EngineFailed(text.message)
 
-    async def _call(self, request: Mapping[str, Any], limit_s: float) -> dict[str, Any]:
+    async def _ids(self, request: wire.TextRequest, limit_s: float) -> list[int]:
         try:
             data = wire.pack(request)
-        except (ValueError, TypeError, OverflowError) as error:
+        except (ValueError, TypeError, OverflowError, RecursionError) as error:
             raise CallerError(f"text that cannot be handed to the tokenizer: {error}") from error
         if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
         async with self._lock:
-            return await self._locked_call(request, data, limit_s)
+            return _expect(await self._locked_call(request, data, limit_s), wire.Encoded).ids
 
-    async def _locked_call(self, request: Mapping[str, Any], data: bytes, limit_s: float) -> dict[str, Any]:
+    async def _locked_call(self, request: wire.TextRequest, data: bytes, limit_s: float) -> wire.TextAnswer:
         limit_s += len(data) / _BYTES_PER_S
         with trio.CancelScope(shield=True):
             try:
                 answer = await self._answered(data, limit_s)
             except _Slow:
-                raise _too_slow(request["op"], limit_s) from None
-        if "code" not in answer:
-            return answer
-        if answer["code"] == CallerError.code:
-            raise CallerError(answer["message"], param=answer.get("param"))
-        raise EngineFailed(answer["message"])
+                raise _too_slow(type(request).__name__.lower(), limit_s) from None
+        return answer
 
-    async def _answered(self, data: bytes, limit_s: float) -> dict[str, Any]:
+    async def _answered(self, data: bytes, limit_s: float) -> wire.TextAnswer:
         """The answer, from a new child where the old one has died meanwhile: every call may be made twice."""
         for last in (False, True):
             if self._closed:
@@ -170,7 +169,7 @@ class TextEngine:
         await self._spawn_one()
         if not self._template_hangs:
             try:
-                found = await self._exchange(wire.pack({"op": "probe"}), TEMPLATE_S)
+                found = await self._exchange(wire.pack(wire.Inspect()), TEMPLATE_S)
             except _Slow:
                 # A template that does not even finish two lines: the tokenizer is still good for raw text.
                 self._template_hangs = True
@@ -178,8 +177,8 @@ class TextEngine:
             except EOFError as end:
                 raise EngineFailed(f"the text worker did not start: {end}") from None
             else:
-                self._eos_ids = frozenset(found.get("eos_ids", self._eos_ids))
-                self._template = replace(self._template, efforts=frozenset(found.get("efforts", ())))
+                if isinstance(found, wire.TokenizerFacts):
+                    self._eos_ids, self._template = found.eos_ids, replace(self._template, efforts=found.efforts)
 
     async def _spawn_one(self) -> None:
         try:
@@ -193,12 +192,13 @@ class TextEngine:
             raise EngineFailed(f"the text worker did not start in {_START_S:.0f} s") from None
         except EOFError as end:
             raise EngineFailed(f"the text worker did not start: {end}") from None
-        if "code" in hello:
-            raise ModelRefused(hello["message"])
-        self._eos_ids |= frozenset(hello["eos_ids"])
-        self._template = TemplateFacts(frozenset(hello["variables"]), thinks=hello["thinks"])
+        if isinstance(hello, wire.TextError):
+            raise ModelRefused(hello.message)
+        facts = _expect(hello, wire.TokenizerFacts)
+        self._eos_ids |= facts.eos_ids
+        self._template = TemplateFacts(facts.variables, thinks=facts.thinks)
 
-    async def _exchange(self, data: bytes, limit_s: float) -> dict[str, Any]:
+    async def _exchange(self, data: bytes, limit_s: float) -> wire.TextAnswer:
         """Raises _Slow (and kills the child) or EOFError with the child's last words."""
         child = self._child
         assert child is not None  # noqa: S101  # the callers start one
@@ -207,12 +207,12 @@ class TextEngine:
                 if data:
                     await child.stream.send_all(data)
                 size = wire.length(await self._receive(child, wire.LENGTH.size))
-                return wire.unpack(await self._receive(child, size))
+                return unpack_untrusted(await self._receive(child, size), wire.TextAnswer)
         except trio.TooSlowError:
             child.kill()
             await child.gone.wait()
             raise _Slow from None
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, EOFError, ValueError) as error:
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, EOFError, ValueError, BadFrame) as error:
             child.kill()
             await child.gone.wait()
             raise EOFError(child.reason or str(error)) from None
@@ -235,3 +235,16 @@ def _too_slow(op: str, limit_s: float) -> MeshdError:
             f"the model's chat template did not finish these messages in {limit_s:.1f} s", param="messages"
         )
     return EngineFailed(f"the text worker did not {op} in {limit_s:.1f} s")
+
+
+def _expect(answer: wire.TextAnswer, shape: type[_T]) -> _T:
+    """Return ``answer`` if it has that shape; otherwise raise the worker's error."""
+    if isinstance(answer, shape):
+        return answer
+    if not isinstance(answer, wire.TextError):
+        raise EngineFailed(f"the text worker answered with {type(answer).__name__}")
+    raise (
+        CallerError(answer.message, param=answer.param)
+        if answer.code == CallerError.code
+        else EngineFailed(answer.message)
+    )

@@ -1,43 +1,93 @@
-"""How the daemon and its text worker talk: one request, one answer, each a length and a msgpack map.
+"""The messages between a daemon and its text worker: one request, one answer, each a length and a tagged msgpack map.
 
-Calls are short and strictly one after the other, so there are no streams and no credit here. Errors: ValueError for bytes that
-are no message.
+Calls are short and strictly sequential, so there are no streams and no credit.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
 from typing import Any, Final
 
-import msgpack
+from msgspec import Struct
+
+from meshd.links import codec
 
 LENGTH: Final = struct.Struct(">I")
 MAX_BYTES: Final = 64 << 20
 
 
-def pack(message: Mapping[str, Any]) -> bytes:
-    """A message with its length in front."""
-    body: bytes = msgpack.packb(message)
+class _Tagged(Struct, tag=True):
+    pass
+
+
+class Encode(_Tagged):
+    """`Text.encode`. The answer is `Encoded`."""
+
+    text: str
+    special: bool
+
+
+class Chat(_Tagged):
+    """`Text.chat`. The answer is `Encoded`."""
+
+    messages: list[dict[str, Any]]
+    variables: dict[str, Any]
+
+
+class Decode(_Tagged):
+    """`Text.decode` for several lists of ids. The answer is `Decoded`."""
+
+    lists: list[list[int]]
+
+
+class Inspect(_Tagged):
+    """Runs the chat template to find its end tokens and reasoning efforts. The answer is `TokenizerFacts`."""
+
+
+class TextError(_Tagged):
+    """The answer to a request that failed."""
+
+    code: str
+    message: str
+    param: str | None = None
+
+
+class Encoded(_Tagged):
+    """Token ids."""
+
+    ids: list[codec.TokenId]
+
+
+class Decoded(_Tagged):
+    """For each list of ids, its text or its error."""
+
+    texts: list[str | TextError]
+
+
+class TokenizerFacts(_Tagged):
+    """What is known of the tokenizer and its template. A worker also sends this unasked when it has started."""
+
+    eos_ids: frozenset[int]
+    variables: frozenset[str]
+    thinks: bool
+    efforts: frozenset[str] = frozenset()
+
+
+TextRequest = Encode | Chat | Decode | Inspect
+TextAnswer = Encoded | Decoded | TokenizerFacts | TextError
+
+
+def pack(message: TextRequest | TextAnswer) -> bytes:
+    """Encode a message with its length in front. Raises ValueError if it is too long."""
+    body = codec.pack(message)
     if len(body) > MAX_BYTES:
         raise ValueError(f"a text of {len(body)} bytes is above {MAX_BYTES}")
     return LENGTH.pack(len(body)) + body
 
 
 def length(prefix: bytes) -> int:
-    """How long the message behind ``prefix`` is."""
+    """The length of the message behind ``prefix``. Raises ValueError if it is too long."""
     (size,) = LENGTH.unpack(prefix)
     if size > MAX_BYTES:
         raise ValueError(f"a message of {size} bytes is above {MAX_BYTES}")
     return int(size)
-
-
-def unpack(body: bytes) -> dict[str, Any]:
-    """Read a message's body."""
-    try:
-        message = msgpack.unpackb(body)
-    except (ValueError, msgpack.UnpackException) as error:
-        raise ValueError(f"not a message: {error}") from error
-    if not isinstance(message, dict):
-        raise ValueError("not a message: no map")
-    return message

@@ -26,7 +26,10 @@ from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run, 
 from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
-from meshd.links.fields import amount_untrusted, integer_untrusted
+from meshd.links.codec import (
+    Packed,
+    convert_untrusted,
+)
 from meshd.links.interface import Message, Stream
 from meshd.links.link import LinkTiming, PeerLink, PeerStream
 from meshd.links.multiplex import Multiplexer
@@ -184,7 +187,7 @@ class WorkerEngine:
 
     def health(self) -> EngineHealth:
         try:
-            health = messages.health_untrusted(self._link.pong)
+            health = convert_untrusted(self._link.pong, EngineHealth)
         except BadFrame:
             health = EngineHealth()
         if self._alive:
@@ -199,7 +202,7 @@ class WorkerEngine:
         return self._why()
 
     async def run(self, run: Run) -> Ran:
-        return messages.ran_untrusted(await self._call(messages.run_message(run)))
+        return Ran.read_untrusted(await self._call(run.message()))
 
     def submit(self, run: Run, settle: Settle) -> Callable[[], None] | None:
         def answer(reply: Message | MeshdError | None) -> None:
@@ -208,7 +211,7 @@ class WorkerEngine:
         if not self._alive:
             return None  # `run` has the reason
         try:
-            stream = self._link.start(messages.run_message(run), last=True)
+            stream = self._link.start(run.message(), last=True)
         except MeshdError:
             return None
         stream.tell(answer)
@@ -217,7 +220,7 @@ class WorkerEngine:
     def _outcome(self, reply: Message | MeshdError | None) -> Ran | MeshdError:
         try:
             if isinstance(reply, Message):
-                return messages.ran_untrusted(reply)
+                return Ran.read_untrusted(reply)
         except BadFrame as error:
             return error
         if reply is None or isinstance(reply, LinkLost):
@@ -229,33 +232,33 @@ class WorkerEngine:
         step = max(1, _PIECE_BYTES // (self._info.spec.hidden_size * _WIDEST_BYTES))
         rows = bytearray()
         for at in range(start, max(end, start + 1), step):
-            head = {"session": session, "layers": layers.json(), "start": at, "end": min(end, at + step)}
-            rows += (await self._call(Message(messages.BOUNDARY, head))).body
+            rows += await self._rows(messages.ReadBoundary(session, layers, at, min(end - at, step)))
         return bytes(rows)
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        return (await self._call(Message(messages.FORWARD, {"layers": layers.json(), "n": n}, rows))).body
+        return await self._rows(messages.Forward(layers, n, rows))
 
     async def embed(self, rows: bytes, n: int) -> bytes:
-        return (await self._call(Message(messages.EMBED, {"n": n}, rows))).body
+        return await self._rows(messages.Embed(n, rows))
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        head = {"layers": layers.json(), "n": n, "embedded": True}
-        return (await self._call(Message(messages.FORWARD, head, rows))).body
+        return await self._rows(messages.Forward(layers, n, rows, embedded=True))
 
     async def lm_head(self, rows: bytes, n: int) -> bytes:
-        return (await self._call(Message(messages.LM_HEAD, {"n": n}, rows))).body
+        return await self._rows(messages.LmHead(n, rows))
+
+    async def _rows(self, request: Packed) -> bytes:
+        return messages.Rows.read_untrusted(await self._call(request.message())).rows
 
     async def open(self, opening: Opening) -> int:
-        reply = await self._call(messages.open_message(opening))
-        return integer_untrusted(reply.head, "have", 0, len(opening.ids) // 4)
+        return messages.Positions.read_untrusted(await self._call(opening.message())).have
 
     def drop(self, session: SessionId) -> None:
         """Sent before this returns: whatever is asked next finds the room that this gives back, and the prompt kept."""
         if not self._alive:
             return
         with contextlib.suppress(MeshdError):  # an idle session gives way to others, too, only later
-            self._link.start(Message(messages.DROP, {"session": session}), last=True).tell(_nothing)
+            self._link.start(messages.DropSession(session).message(), last=True).tell(_nothing)
 
     async def aclose(self) -> None:
         self._closing = True
@@ -306,7 +309,7 @@ async def _load(
     child: Child, link: PeerLink, config: messages.WorkerConfig, progress: Callable[[float], None]
 ) -> messages.Loaded:
     try:
-        with await link.open(messages.load_message(config), last=True) as stream:
+        with await link.open(config.message(), last=True) as stream:
             return await _loaded(stream, progress)
     except trio.TooSlowError:
         raise EngineFailed(f"loading layers {config.layers} made no progress for {_STALLED_S:.0f} s") from None
@@ -321,9 +324,9 @@ async def _loaded(stream: Stream, progress: Callable[[float], None]) -> messages
             message = await stream.receive()
         if message is None:
             raise LinkLost("the engine worker said nothing")
-        if message.kind != messages.PROGRESS:
-            return messages.loaded_untrusted(message)
-        progress(min(1.0, amount_untrusted(message.head, "part")))
+        if message.kind != messages.LoadProgress.KIND:
+            return messages.Loaded.read_untrusted(message)
+        progress(min(1.0, messages.LoadProgress.read_untrusted(message).part))
 
 
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:

@@ -16,8 +16,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct
 
 from meshd.errors import BadFrame
 from meshd.inference.scheduler import Rate
@@ -27,8 +28,7 @@ from meshd.links.multiplex import Arrived, Cancelled, Event, Multiplexer, Pinged
 _RECEIVE_BYTES = 256 << 10
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerCall:
+class WorkerCall(Struct, frozen=True):
     """A request; answer it on ``stream``. ``arrived`` is monotonic seconds."""
 
     stream: int
@@ -36,8 +36,7 @@ class WorkerCall:
     arrived: float
 
 
-@dataclass(frozen=True, slots=True)
-class Withdrawn:
+class Withdrawn(Struct, frozen=True):
     """Nobody waits for the answer on ``stream`` any more."""
 
     stream: int
@@ -210,20 +209,22 @@ class Vitals:
         self.tokens_per_s = self._rate.per_s(now)
 
     def snapshot(self) -> dict[str, Any]:
-        """What a PONG carries."""
+        """The fields of `EngineHealth`, which a PONG carries."""
         since = self._busy_since
         return {
             "tick": self.tick,
             "busy_ms": 0.0 if since is None else max(0.0, self._clock() - since) * 1e3,
-            "queue": self.queue,
+            "queue_depth": self.queue,
             "sessions": self.sessions,
-            "kv_used": self.kv_used,
-            "kv_total": self.kv_total,
+            "kv_used_bytes": self.kv_used,
+            "kv_total_bytes": self.kv_total,
             "tokens_per_s": self.tokens_per_s,
-            "runs": self.runs,
-            "rows": self.rows,
-            "need_rows": self.need_rows,
-            "busy": self.busy,
-            "evicted": self.evicted,
-            "failed": self.failed,
+            "counters": {
+                "runs": self.runs,
+                "rows": self.rows,
+                "need_rows": self.need_rows,
+                "busy": self.busy,
+                "evicted": self.evicted,
+                "failed": self.failed,
+            },
         }

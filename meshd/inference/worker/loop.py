@@ -19,12 +19,13 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 
 from meshd.dtypes import DTYPES
 from meshd.errors import (
+    BadFrame,
     BadTensor,
     Busy,
     ContextLengthExceeded,
@@ -34,7 +35,7 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import Choice, Ran, Run, most_rows
+from meshd.inference.engine import Choice, Opening, Ran, Run, most_rows
 from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import messages, pages
@@ -42,7 +43,6 @@ from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
 from meshd.inference.worker.stage import Array, Item, Stage, ids_untrusted, residual_untrusted, row_bytes
-from meshd.links.fields import integer_untrusted, layers_untrusted
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -209,15 +209,15 @@ class Loop:
     def _accept(self, call: WorkerCall) -> None:
         try:
             match call.message.kind:
-                case messages.RUN:
+                case Run.KIND:
                     self._accept_run(call)
-                case messages.OPEN:
+                case Opening.KIND:
                     self._open(call)
-                case messages.DROP:
+                case messages.DropSession.KIND:
                     self._drop(call)
-                case messages.BOUNDARY:
+                case messages.ReadBoundary.KIND:
                     self._boundary(call)
-                case messages.EMBED | messages.FORWARD | messages.LM_HEAD:
+                case messages.Embed.KIND | messages.Forward.KIND | messages.LmHead.KIND:
                     if len(self._stateless) >= _MAX_STATELESS:
                         raise Busy(f"{_MAX_STATELESS} stateless calls wait already")
                     self._stateless.append(call)
@@ -227,7 +227,7 @@ class Loop:
             self._fail(call.stream, error)
 
     def _accept_run(self, call: WorkerCall) -> None:
-        run = messages.run_untrusted(call.message)
+        run = Run.read_untrusted(call.message)
         self._check_held(run.layers)
         if self._context and run.start + run.n > self._context:
             raise ContextLengthExceeded(f"position {run.start + run.n} is past the model's context of {self._context}")
@@ -264,7 +264,7 @@ class Loop:
             raise RangeNotHeld(f"layers {layers} are not loaded, {held} are", held=held)
 
     def _open(self, call: WorkerCall) -> None:
-        opening = messages.opening_untrusted(call.message)
+        opening = Opening.read_untrusted(call.message)
         self._check_held(opening.layers)
         facts = (*self._facts, str(opening.layers), opening.tenant)
         chain = chain_of(facts, opening.ids, self._stage.block_rows)
@@ -278,10 +278,10 @@ class Loop:
             tokens=opening.reserve_tokens,
             now=self._clock(),
         )
-        self._answers.reply(call.stream, Message(messages.OPEN, {"have": have}))
+        self._answers.reply(call.stream, messages.Positions(have).message())
 
     def _drop(self, call: WorkerCall) -> None:
-        session = messages.session_untrusted(call.message.head)
+        session = messages.DropSession.read_untrusted(call.message).session
         for stream in self._batcher.of_session(session):
             self._fail(stream, NeedRows(0))
         self._void_ahead()
@@ -289,15 +289,12 @@ class Loop:
         self._answers.reply(call.stream)
 
     def _boundary(self, call: WorkerCall) -> None:
-        head = call.message.head
-        layers = layers_untrusted(head)
-        start = integer_untrusted(head, "start", 0, 1 << 31)
-        end = integer_untrusted(head, "end", start, 1 << 31)
-        found = self._sessions.get(messages.session_untrusted(head), layers)
+        ask = messages.ReadBoundary.read_untrusted(call.message)
+        found = self._sessions.get(ask.session, ask.layers)
         if found is None:
             raise NeedRows(0)
-        rows = self._stage.boundary(found.state, start, end)
-        self._answers.reply(call.stream, Message(messages.ROWS, body=row_bytes(rows)))
+        rows = self._stage.boundary(found.state, ask.start, ask.start + ask.n)
+        self._answers.reply(call.stream, messages.Rows(row_bytes(rows)).message())
 
     def _withdraw(self, stream: int) -> None:
         self._batcher.remove(stream)
@@ -451,35 +448,46 @@ class Loop:
         self._vitals.runs += 1
         del self._runs[stream]
         self._drawn = running if running.run.n == len(running.choices) == 1 else None
-        self._answers.reply(stream, messages.ran_message(ran))
+        self._answers.reply(stream, ran.message())
 
     def _compute_stateless(self, call: WorkerCall) -> None:
         try:
-            compute = {messages.EMBED: self._embed, messages.FORWARD: self._forward, messages.LM_HEAD: self._lm_head}
+            compute = {
+                messages.Embed.KIND: self._embed,
+                messages.Forward.KIND: self._forward,
+                messages.LmHead.KIND: self._lm_head,
+            }
             rows = compute[call.message.kind](call.message)
-            self._answers.reply(call.stream, Message(messages.ROWS, body=row_bytes(rows)))
+            self._answers.reply(call.stream, messages.Rows(row_bytes(rows)).message())
         except Exception as error:  # noqa: BLE001  # as in _accept
             self._fail(call.stream, error)
 
-    def _embed(self, message: Message) -> Any:
-        n = integer_untrusted(message.head, "n", 1, self._context or _MAX_STATELESS_ROWS)
-        return self._stage.embed(ids_untrusted(message.body, n, self._stage.vocab_size))
+    def _embed(self, message: Message) -> Array:
+        ask = messages.Embed.read_untrusted(message)
+        _check_rows(ask.n, self._context or _MAX_STATELESS_ROWS)
+        return self._stage.embed(ids_untrusted(ask.rows, ask.n, self._stage.vocab_size))
 
-    def _forward(self, message: Message) -> Any:
-        layers = layers_untrusted(message.head)
-        n = integer_untrusted(message.head, "n", 1, self._context or _MAX_STATELESS_ROWS)
-        self._check_held(layers)
-        if message.head.get("embedded") is True:
+    def _forward(self, message: Message) -> Array:
+        ask = messages.Forward.read_untrusted(message)
+        _check_rows(ask.n, self._context or _MAX_STATELESS_ROWS)
+        self._check_held(ask.layers)
+        if ask.embedded:
             return self._stage.forward(
-                layers, residual_untrusted(message.body, n, self._stage.hidden_size, self._dtype)
+                ask.layers, residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype)
             )
-        return self._stage.forward(layers, self._rows(layers, message.body, n))
+        return self._stage.forward(ask.layers, self._rows(ask.layers, ask.rows, ask.n))
 
-    def _lm_head(self, message: Message) -> Any:
+    def _lm_head(self, message: Message) -> Array:
         if self._stage.layers.end != self._ends:
             raise RangeNotHeld("the model's head is not loaded here", held=self._stage.layers)
-        n = integer_untrusted(message.head, "n", 1, most_rows(self._stage.vocab_size))
-        return self._stage.lm_head(residual_untrusted(message.body, n, self._stage.hidden_size, self._dtype))
+        ask = messages.LmHead.read_untrusted(message)
+        _check_rows(ask.n, most_rows(self._stage.vocab_size))
+        return self._stage.lm_head(residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype))
+
+
+def _check_rows(n: int, most: int) -> None:
+    if n > most:
+        raise BadFrame(f"n: {n} rows, where at most {most} are allowed")
 
 
 def _last_row(row: Array, output: Array, run: Run) -> LastRow:

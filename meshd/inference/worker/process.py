@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
-from meshd.links.interface import Message
 
 if TYPE_CHECKING:
     from meshd.inference.worker.loop import Loop
@@ -43,14 +42,14 @@ def serve(arguments: list[str], load: Load) -> int:
     with contextlib.suppress(EOFError):
         call = _first_call(link)
         try:
-            config = messages.config_untrusted(call.message)
+            config = messages.WorkerConfig.read_untrusted(call.message)
             stage, loaded = load(config, _Progress(link, call.stream))
             loop = _loop(stage, loaded, link, config, vitals)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.stream, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
         _step_back()
-        link.reply(call.stream, messages.loaded_message(loaded))
+        link.reply(call.stream, loaded.message())
         loop.run_forever()
     return 0
 
@@ -106,7 +105,7 @@ class _Progress:
     def __call__(self, part: float) -> None:
         if part >= self._told + 0.01:
             self._told = part
-            self._link.send(self._stream, Message(messages.PROGRESS, {"part": part}))
+            self._link.send(self._stream, messages.LoadProgress(part).message())
 
 
 def _failure(error: Exception) -> EngineFailed:

@@ -140,4 +140,7 @@ def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None,
     logprobs = row.astype(np.float64)
     logprobs -= _log_sum(logprobs)
     ids = _largest(logprobs, min(wanted, len(row))) if wanted else np.empty(0, dtype=np.int64)
+    ids = ids[
+        np.isfinite(logprobs[ids])
+    ]  # a token that the model rules out is no alternative, and JSON has no infinity
     return float(logprobs[token]), tuple(zip(ids.tolist(), logprobs[ids].tolist(), strict=True))

@@ -233,8 +233,8 @@ class Room:
                 member = members.get(other.node_id)
                 if member is None or member.state is not NodeStatus.ALIVE:
                     return f"{device.name} sees {other.name} as {member.state.value if member else 'nobody'}"
-                if other.layers is not None and member.advert.layers != other.layers:
-                    return f"{device.name} sees {other.name} with {member.advert.layers}, it has {other.layers}"
+                if other.layers is not None and member.advert.offer.layers != other.layers:
+                    return f"{device.name} sees {other.name} with {member.advert.offer.layers}, it has {other.layers}"
                 if device.disk.wrong or other.layers is None:
                     continue
                 if other.disk.wrong and member.admitted:
@@ -266,7 +266,7 @@ def _sees_gap(device: Device) -> bool:
     assert device.daemon is not None
     assert device.layers is not None
     others = [m for id_, m in device.daemon.directory().members.items() if id_ != device.node_id]
-    held = [m.advert.layers for m in others if m.state is NodeStatus.ALIVE and m.advert.layers is not None]
+    held = [m.advert.offer.layers for m in others if m.state is NodeStatus.ALIVE and m.advert.offer.layers is not None]
     return bool(_unheld([*held, device.layers]))
 
 

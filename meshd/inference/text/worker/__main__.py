@@ -13,13 +13,12 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
 
-from meshd.errors import MeshdError
+from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.text import messages
 from meshd.inference.text.worker.tokenizer import IdsOnly, TextModel, open_text
+from meshd.links.codec import unpack_untrusted
 
 _MEMORY_BYTES = 4 << 30
 
@@ -39,41 +38,45 @@ def main(arguments: list[str]) -> int:
         sock.sendall(messages.pack(_refusal(error)))
         return 1
     facts = model.template_facts
-    hello = {"eos_ids": sorted(model.eos_ids), "variables": sorted(facts.variables), "thinks": facts.thinks}
+    hello = messages.TokenizerFacts(model.eos_ids, facts.variables, facts.thinks)
     sock.sendall(messages.pack(hello))  # without running the template, which may never end
     with contextlib.suppress(OSError):
         while len(prefix := stream.read(messages.LENGTH.size)) == messages.LENGTH.size:
-            sock.sendall(messages.pack(_answer(model, messages.unpack(stream.read(messages.length(prefix))))))
+            body = stream.read(messages.length(prefix))
+            try:
+                answer = _answer(model, unpack_untrusted(body, messages.TextRequest))
+            except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
+                answer = _refusal(error)
+            sock.sendall(messages.pack(answer))
     return 0
 
 
-_CALLS: Final[Mapping[str, Callable[[Model, dict[str, Any]], dict[str, Any]]]] = {
-    "encode": lambda model, request: {"ids": model.encode(request["text"], special=request["special"])},
-    "chat": lambda model, request: {"ids": model.chat(request["messages"], request["variables"])},
-    "decode": lambda model, request: {"texts": [_decoded(model, ids) for ids in request["lists"]]},
-    "probe": lambda model, _request: {"eos_ids": sorted(model.find_turn_end()), "efforts": model.find_efforts()},
-}
+def _answer(model: Model, request: messages.TextRequest) -> messages.TextAnswer:
+    match request:
+        case messages.Encode():
+            return messages.Encoded(model.encode(request.text, special=request.special))
+        case messages.Chat():
+            return messages.Encoded(model.chat(request.messages, request.variables))
+        case messages.Decode():
+            return messages.Decoded([_decoded(model, ids) for ids in request.lists])
+        case messages.Inspect():
+            facts = model.template_facts
+            return messages.TokenizerFacts(
+                model.find_turn_end(), facts.variables, facts.thinks, frozenset(model.find_efforts())
+            )
 
 
-def _decoded(model: Model, ids: list[int]) -> str | dict[str, Any]:
-    """The text, or what is wrong with these ids: the others in the same call have theirs."""
+def _decoded(model: Model, ids: list[int]) -> str | messages.TextError:
     try:
         return model.decode(ids)
-    except Exception as error:  # noqa: BLE001  # as in _answer
-        return {"message": f"decode: {type(error).__name__}: {error}"}
+    except Exception as error:  # noqa: BLE001  # the other lists of the call still get their text
+        return messages.TextError(EngineFailed.code, f"decode: {type(error).__name__}: {error}")
 
 
-def _answer(model: Model, request: dict[str, Any]) -> dict[str, Any]:
-    try:
-        return _CALLS[request["op"]](model, request)
-    except MeshdError as error:
-        return _refusal(error)
-    except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
-        return {"code": "engine_failed", "message": f"{request.get('op')}: {type(error).__name__}: {error}"}
-
-
-def _refusal(error: MeshdError) -> dict[str, Any]:
-    return {"code": error.code, "message": error.message, "param": error.param}
+def _refusal(error: Exception) -> messages.TextError:
+    if isinstance(error, MeshdError):
+        return messages.TextError(error.code, error.message, error.param)
+    return messages.TextError(EngineFailed.code, f"{type(error).__name__}: {error}")
 
 
 def _end_with(sock: socket.socket) -> None:

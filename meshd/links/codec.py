@@ -1,0 +1,122 @@
+"""The codec: every message is a msgspec struct whose declaration holds its bounds. Pure.
+
+A field's type bounds the field; ``__post_init__`` checks what involves several fields. Readers ignore unknown keys and extra
+array entries, and fill in defaults, so a new version may add a field that has a default.
+
+Functions that end in ``_untrusted`` raise only BadFrame, which names the field.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Self, TypeVar, cast
+
+import msgspec
+from msgspec import Meta, Struct
+
+from meshd.errors import BadFrame
+from meshd.links.interface import Message
+from meshd.vocabulary import NodeId, SessionId
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+MAX_POSITION: Final = 1 << 24
+
+Count = Annotated[int, Meta(ge=0, le=1 << 40)]
+Size = Annotated[int, Meta(ge=0, lt=1 << 60)]
+Position = Annotated[int, Meta(ge=0, le=MAX_POSITION)]
+TokenId = Annotated[int, Meta(ge=0, lt=1 << 31)]
+Finite = Annotated[float, Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+Amount = Annotated[float, Meta(ge=0, le=sys.float_info.max)]
+Digest = Annotated[str, Meta(min_length=1, max_length=64)]
+HexNodeId = Annotated[NodeId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+HexSessionId = Annotated[SessionId, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+
+_T = TypeVar("_T")
+_RAW: Final = (bytes,)  # without this, msgspec converts bytes to and from base64 text
+
+pack: Final = msgspec.msgpack.encode
+_decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = functools.cache(msgspec.msgpack.Decoder)
+
+
+def unpack_untrusted(data: bytes | bytearray | memoryview, shape: TypeForm[_T]) -> _T:
+    """Decode msgpack as ``shape``. Memory use follows the length of ``data``, whatever lengths it declares."""
+    try:
+        return cast(_T, _decoder(shape).decode(data))
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise BadFrame(str(error)) from None
+
+
+def convert_untrusted(value: object, shape: TypeForm[_T]) -> _T:
+    """Validate plain data that is already decoded as ``shape``."""
+    try:
+        return cast(_T, msgspec.convert(value, shape, builtin_types=_RAW))
+    except (ValueError, OverflowError) as error:
+        raise BadFrame(str(error)) from None
+
+
+class Payload(Struct, frozen=True):
+    """A message whose fields travel in the head of a link message, under its caps (`frame`).
+
+    ``KIND`` is its name on the link. The field named by ``BODY`` travels as the raw body. Fields in ``SPARSE`` are left out while
+    they are empty or zero.
+    """
+
+    KIND: ClassVar[str]
+    BODY: ClassVar[str] = ""
+    SPARSE: ClassVar[tuple[str, ...]] = ()
+
+    def message(self) -> Message:
+        """Encode."""
+        head = msgspec.to_builtins(self.to_wire(), builtin_types=_RAW)
+        for name in self.SPARSE:
+            if not head[name]:
+                del head[name]
+        body = head.pop(self.BODY, b"")
+        return Message(self.KIND, head, body)
+
+    @classmethod
+    def read_untrusted(cls, message: Message) -> Self:
+        """Decode and validate."""
+        _expect(message, cls.KIND)
+        return convert_untrusted(cls.from_wire_untrusted({**message.head, cls.BODY: message.body}), cls)
+
+    def to_wire(self) -> object:
+        """Override where a field travels in another form than it is declared in."""
+        return self
+
+    @classmethod
+    def from_wire_untrusted(cls, fields: dict[str, Any]) -> dict[str, Any]:
+        """The inverse of `to_wire`."""
+        return fields
+
+    def fields(self) -> dict[str, Any]:
+        """The fields by their names on the wire."""
+        return dict(zip(self.__struct_encode_fields__, msgspec.structs.astuple(self), strict=True))
+
+
+class Packed(Struct, frozen=True):
+    """A message that travels whole in the body of a link message: faster than `Payload`, and free of the head's caps.
+
+    Use it for new kinds. ``KIND`` is its name on the link.
+    """
+
+    KIND: ClassVar[str]
+
+    def message(self) -> Message:
+        """Encode."""
+        return Message(self.KIND, {}, pack(self))
+
+    @classmethod
+    def read_untrusted(cls, message: Message) -> Self:
+        """Decode and validate."""
+        _expect(message, cls.KIND)
+        return unpack_untrusted(message.body, cls)
+
+
+def _expect(message: Message, kind: str) -> None:
+    if message.kind != kind:
+        raise BadFrame(f"expected a {kind} message, got {message.kind[:40]!r}")
