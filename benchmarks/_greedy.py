@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Choice, Run, Sampling
+from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine
 from meshd.vocabulary import SessionId
 
@@ -32,4 +33,4 @@ async def step(
         reserve_tokens=reserve_tokens,
         sampling=Sampling(),
     )
-    return (await engine.run(run)).choices
+    return (await compute(engine, run)).choices

@@ -23,6 +23,7 @@ from meshd.cli.common import state_dir
 from meshd.cli.models import ensure
 from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Run, Sampling
+from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -81,7 +82,8 @@ async def _times_ms(
         for session, layers in zip(sessions, stages, strict=True):
             last = layers is stages[-1]
             ends = last and start + len(piece) == len(ids)
-            ran = await engine.run(
+            ran = await compute(
+                engine,
                 Run(
                     session=session,
                     layers=layers,
@@ -92,7 +94,7 @@ async def _times_ms(
                     rows=rows,
                     reserve_tokens=len(ids),
                     sampling=Sampling() if last else None,
-                )
+                ),
             )
             rows = ran.rows
             of_chunk.append(ran.compute_ms)

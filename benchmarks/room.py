@@ -32,7 +32,12 @@ from meshd.vocabulary import LayerRange
 
 PROMPTS = tuple(
     f"{opening} " * 4
-    for opening in ("Tell me of the sea.", "Count the stars:", "Once upon a time", "The keeper of the lighthouse said")
+    for opening in (
+        "Tell me of the sea.",
+        "Count the stars:",
+        "Once upon a time",
+        "The supervisor of the lighthouse said",
+    )
 )
 QUANTISATION = "Q4_K_M"
 GGUF = f"{CHECKPOINT}-{QUANTISATION}"

@@ -25,6 +25,7 @@ from benchmarks import Recorder
 from benchmarks._clients import random_ids
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Run
+from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.checkpoint import TensorPlan, write_safetensors
 from meshd.models.spec import open_folder, read_spec
@@ -151,7 +152,7 @@ async def _answers(
         ranges = [LayerRange(0, cut), LayerRange(cut, spec.num_layers)] if cut else list(held)
         n = len(ids)
         for layers, engine in zip(ranges, engines * len(ranges), strict=False):
-            rows = (await engine.run(Run(session, layers, 0, n, n, n, rows, n))).rows
+            rows = (await compute(engine, Run(session, layers, 0, n, n, n, rows, n))).rows
             residual = residual or rows
         logits = await engines[-1].lm_head(rows, n)
         for layers, engine in zip(held, engines, strict=True):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 
+from meshd.signals import Signal
 from meshd.vocabulary import BARRED, Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
 
 
@@ -29,7 +30,7 @@ class Member:
     one_way: bool = False
     incompatible: str | None = None
     claim_ratio: float | None = None  # measured speed / claimed speed
-    via: str = ""  # how it was first heard of: mdns, join, next, gossip, remembered
+    via: str = ""  # how it was first heard of: a discovery channel, join, hello, gossip, remembered
     source: Endpoint | None = None  # the address its packets come from
 
     @property
@@ -162,6 +163,8 @@ class Roster:
     verdict: Callable[[Advert], Verdict] = _no_verdict
     barred: Callable[[], Container[NodeId]] = frozenset
     directory: Directory = field(init=False)
+    health: Health = field(default_factory=Health)  # of this node
+    changed: Signal[[Directory]] = field(default_factory=Signal)
     _me: Member | None = None
     _peers: list[Member] = field(default_factory=list)
     _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)  # with epoch and generation
@@ -169,10 +172,25 @@ class Roster:
     def __post_init__(self) -> None:
         self.directory = Directory(self.self_id)
 
-    def set_self(self, advert: Advert, health: Health, *, proven: bool) -> None:
-        """This node as it is now. ``proven``: its engine passed its own check."""
+    def current(self) -> Directory:
+        """The latest directory."""
+        return self.directory
+
+    def publish(self) -> None:
+        """Build the next directory and emit ``changed``."""
+        self.changed.emit(self.build())
+
+    def set_self(self, advert: Advert) -> None:
+        """Set this node's advert. It shows layers only after they passed the self-check, so they count as admitted."""
         state = NodeStatus.DRAINING if advert.draining else NodeStatus.ALIVE
-        self._me = Member(advert, state, health, admitted=proven or None, admission="self-check", last_heard_s=0.0)
+        self._me = Member(
+            advert,
+            state,
+            self.health,
+            admitted=advert.offer.layers is not None or None,
+            admission="self-check",
+            last_heard_s=0.0,
+        )
 
     def set_peers(self, members: Iterable[Member]) -> None:
         """Everybody gossip knows; this node is left out, it knows itself better."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from meshd.directory import Member, Roster
-from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
+from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")
 WHOLE = LayerRange(0, 4)
@@ -20,11 +20,11 @@ def advert(node: NodeId, name: str = "n", **more: object) -> Advert:
 
 def test_version_moves_with_routes_and_not_with_health() -> None:
     roster = Roster(ME)
-    roster.set_self(advert(ME), Health(), proven=True)
+    roster.set_self(advert(ME))
     first = roster.build().version
-    roster.set_self(advert(ME), Health(load1=3), proven=True)
+    roster.set_self(advert(ME))
     assert roster.build().version == first
-    roster.set_self(advert(ME, generation=2), Health(), proven=True)
+    roster.set_self(advert(ME, generation=2))
     assert roster.build().version == first + 1
     roster.set_peers([Member(advert(B)), Member(advert(ME))])
     assert roster.build().version == first + 2
@@ -60,11 +60,11 @@ def test_nothing_is_built_on_who_is_barred() -> None:
 
 def test_this_node_counts_once_it_has_proven_itself() -> None:
     roster = Roster(ME)
-    roster.set_self(advert(ME), Health(), proven=False)
+    roster.set_self(advert(ME))
     assert not roster.build().holders("d")
-    roster.set_self(advert(ME), Health(), proven=True)
+    roster.set_self(advert(ME))
     assert roster.build().holders("d")
-    roster.set_self(advert(ME, draining=True), Health(), proven=True)
+    roster.set_self(advert(ME, draining=True))
     assert not roster.build().holders("d")
 
 

@@ -48,27 +48,27 @@ DAEMON_MUST_NOT_LOAD = [
     "tokenizers",
 ]
 
-# package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes and device.
-SEAMS = {"directory"}
+# package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, device and signals.
+SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
     "identity": set(),
-    "gossip": {"links", "identity"} | SEAMS,
+    "gossip": {"links", "identity", "config"} | SEAMS,
     "routing": SEAMS,
     "election": {"links"} | SEAMS,
     "admission": {"links", "inference"} | SEAMS,
     "models": set(),
     "inference": {"links", "models"},
     "chain": {"links", "inference", "routing"} | SEAMS,
-    "api": {"links", "chain", "inference", "routing", "models", "eventlog", "doctor"} | SEAMS,
+    "api": {"links", "chain", "inference", "routing", "models", "doctor"} | SEAMS,
     "doctor": set(),
-    "metrics": {"api", "chain", "inference"},
-    "sharing": {"links", "models"} | SEAMS,
+    "metrics": {"api", "chain", "gossip", "inference"},
+    "sharing": {"links", "inference", "models"} | SEAMS,
     "fleet": set(),
 }
 # The shell of a package does its I/O, and may also import these.
 SHELLS = {"service", "memory"}
-FOR_SHELLS = {"links", "identity", "inference", "models", "sharing", "routing", "eventlog"}
+FOR_SHELLS = {"links", "identity", "inference", "models", "sharing", "routing"}
 
 
 def modules() -> Iterator[tuple[str, Path]]:
@@ -115,7 +115,7 @@ def test_packages_meet_only_at_the_seams() -> None:
             if not target.startswith("meshd."):
                 continue
             other = target.split(".")[1]
-            if other not in allowed | {package, "vocabulary", "errors", "user_text", "dtypes", "device"}:
+            if other not in allowed | {package, "vocabulary", "errors", "user_text", "dtypes", "device", "signals"}:
                 wrong.append(f"{name} imports {target}")
     assert not wrong, "\n".join(wrong)
 

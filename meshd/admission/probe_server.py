@@ -18,6 +18,7 @@ from meshd.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, Spot
 from meshd.admission.qspec import COMPARED, STEPS, ProbeStep, probe_steps, sitting_s
 from meshd.errors import Busy, Conflict, MeshdError, NeedRows, NotReady
 from meshd.inference.engine import Engine, Run, Sampling
+from meshd.inference.supervisor import compute
 from meshd.links.interface import Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
@@ -124,15 +125,19 @@ class _Paper:
 
     async def run(self, session: SessionId, rows: bytes, step: ProbeStep) -> bytes:
         """A step of a prompt's rows; the residuals it emits."""
-        return (await self._engine.run(self._step(session, rows, step))).rows
+        return (await compute(self._engine, self._step(session, rows, step))).rows
 
     async def _greedy(self, session: SessionId, rows: bytes, n: int) -> tuple[int, ...]:
         start = n - COMPARED
         try:
-            ran = await self._engine.run(self._step(session, rows, ProbeStep(start, COMPARED, COMPARED), Sampling()))
+            ran = await compute(
+                self._engine, self._step(session, rows, ProbeStep(start, COMPARED, COMPARED), Sampling())
+            )
         except NeedRows as short:  # a state that cannot be cut back: what it lacks goes in again
             start = min(start, short.have)
-            ran = await self._engine.run(self._step(session, rows, ProbeStep(start, n - start, COMPARED), Sampling()))
+            ran = await compute(
+                self._engine, self._step(session, rows, ProbeStep(start, n - start, COMPARED), Sampling())
+            )
         return tuple(choice.argmax for choice in ran.choices)
 
     def _step(self, session: SessionId, rows: bytes, step: ProbeStep, sampling: Sampling | None = None) -> Run:

@@ -1,7 +1,6 @@
-"""This node's part in admission: what it proves of itself, whom it probes, what it answers to probes. Composition.
+"""The admission service: proves this node's own stage, probes the stages of its peers, and answers their probes.
 
-One object for the daemon: `verdict` goes to the roster, `proving` around the loader, `serve` gets streams whose kind begins with
-``probe``, `look` is called when the room changed, `consider` when a prefill has begun.
+It gives the roster its verdicts, and probes whenever the roster changes.
 """
 
 from __future__ import annotations
@@ -21,17 +20,17 @@ from meshd.admission.prober import Prober
 from meshd.admission.qspec import Expected, GoldenPrompt, Noise, RecordedModel, RehearsalModel
 from meshd.admission.self_check import ProvingLoader
 from meshd.admission.spot_check import SpotChecker
-from meshd.directory import Directory
+from meshd.directory import Roster
 from meshd.errors import MeshdError, ModelNotFound, ModelRefused
-from meshd.eventlog import EventLog
-from meshd.inference.engine import Engine
+from meshd.eventlog import Event, EventLog
 from meshd.inference.engines import engine_of
+from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.qspec import QspecFile
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.store import ModelStore
 from meshd.sharing.fetch import Fetcher
-from meshd.vocabulary import Advert, ModelSpec, NodeId, Route
+from meshd.vocabulary import ModelSpec, NodeId, Route
 
 # --- where the qspec comes from ---------------------------------------------------------------------------------------
 # What this node compares stages with: computed for the rehearsal model, else read from a qspec, its own or a neighbour's.
@@ -52,7 +51,7 @@ class Expectations:
     def __init__(
         self,
         store: ModelStore,
-        served: Callable[[], LocalModel | None],
+        served: ServedModel,
         bring_qspec: Callable[[str], Awaitable[None]],
         log: Callable[[str], None],
     ) -> None:
@@ -73,7 +72,7 @@ class Expectations:
         return known
 
     async def _find(self, digest: str) -> Expected:
-        served = self._served()
+        served = self._served.local
         if served is not None and served.spec.digest == digest and served.rehearsal is not None:
             return RehearsalModel(served.rehearsal.num_layers, served.rehearsal.seed)
         try:
@@ -141,52 +140,51 @@ def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:
 
 # --- the service ------------------------------------------------------------------------------------------------------
 
-PREFIX: Final = "probe"
-
 
 class AdmissionService:
-    """Run it in a nursery. ``enabled`` is ``--admit``; ``on_verdict`` is called when a verdict changed."""
+    """Run it in a nursery. ``enabled`` is ``--admit``."""
 
     def __init__(
         self,
-        node_id: NodeId,
-        store: ModelStore,
-        links: Links,
-        fetcher: Fetcher,
-        *,
-        enabled: bool,
-        served: Callable[[], LocalModel | None],
-        engine: Callable[[], Engine | None],
-        directory: Callable[[], Directory],
+        roster: Roster,
         log: EventLog,
-        on_verdict: Callable[[], None],
+        links: Links,
+        *,
+        served: ServedModel,
+        store: ModelStore,
+        fetcher: Fetcher,
+        enabled: bool,
     ) -> None:
+        node_id = roster.self_id
         self._node_id, self._enabled, self._log = node_id, enabled, log
         self._rng = random.SystemRandom()  # which prompts: nobody should know beforehand
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text)
         )
         self._book = VerdictBook(node_id, enabled=enabled)
-        self._server = ProbeServer(engine)
+        self._server = ProbeServer(lambda: served.engine)
         self._prober = Prober(
             self._book,
             links,
-            directory=directory,
-            digest=lambda: _digest(served()),
+            directory=roster.current,
+            digest=lambda: served.spec.digest if served.spec else "",
             expectations=self._expectations,
             rng=self._rng,
-            on_verdict=on_verdict,
+            on_verdict=roster.publish,
             on_event=lambda name, fields: log.emit(name, **fields),
         )
         self._spots = SpotChecker(
             node_id,
             links,
-            engine=engine,
-            directory=directory,
+            engine=lambda: served.engine,
+            directory=roster.current,
             quarantine=self._prober.quarantine,
             doubt=self._prober.doubt,
             rng=self._rng,
         )
+        roster.verdict = self._book.verdict
+        roster.changed.subscribe(lambda _directory: self._prober.look())
+        log.subscribe(self._on_event)
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -195,17 +193,9 @@ class AdmissionService:
             nursery.start_soon(self._expectations.run)
             nursery.start_soon(self._spots.run)
 
-    def verdict(self, advert: Advert) -> tuple[bool | None, str]:
-        """`Roster.verdict`."""
-        return self._book.verdict(advert)
-
-    def look(self) -> None:
-        """The room may have changed."""
-        self._prober.look()
-
-    def quarantine(self, node: NodeId, reason: str) -> None:
-        """A node sent rows that no honest stage makes."""
-        self._prober.quarantine(node, reason)
+    def _on_event(self, event: Event) -> None:
+        if event["ev"] == "bad_rows":  # rows that no honest stage makes
+            self._prober.quarantine(event["peer"], event["reason"])
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
         """A prefill has begun: one in a hundred is computed twice."""
@@ -231,7 +221,3 @@ class AdmissionService:
     def counters(self) -> Mapping[str, int]:
         """For ``/status``."""
         return {**self._prober.counters, **self._spots.counters, "probes_answered": self._server.answered}
-
-
-def _digest(served: LocalModel | None) -> str:
-    return served.spec.digest if served is not None else ""

@@ -17,14 +17,13 @@ import trio
 from meshd.api.message import Headers
 from meshd.chain.request import (
     Chain,
-    Event,
+    Events,
     Finished,
     GenerationRequest,
     HopReport,
     Recovery,
     RouteUse,
     Started,
-    Stoppable,
     Timings,
     Tokens,
 )
@@ -51,7 +50,7 @@ class AnswerStream:
 
     def __init__(
         self,
-        events: AsyncIterator[Event],
+        events: Events,
         request: GenerationRequest,
         text: Text,
         stops: tuple[str, ...],
@@ -140,14 +139,13 @@ class AnswerStream:
     async def _stop(self) -> None:
         """End the answer for a stop string, with the chain's report if it gives one."""
         self.finish_reason = "stop"
-        if isinstance(self._events, Stoppable):
-            self._events.stop()
-            # The text is complete: neither silence nor an error of the chain takes that back.
-            with trio.move_on_after(_REPORT_S), suppress(MeshdError):
-                async for event in self._events:
-                    if isinstance(event, Finished):
-                        self.report = event
-                        return
+        self._events.stop()
+        # The text is complete: neither silence nor an error of the chain takes that back.
+        with trio.move_on_after(_REPORT_S), suppress(MeshdError):
+            async for event in self._events:
+                if isinstance(event, Finished):
+                    self.report = event
+                    return
         now = trio.current_time()
         first = self._first_at if self._first_at is not None else now
         rate = (len(self.choices) - 1) / (now - first) if now > first else 0.0

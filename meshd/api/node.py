@@ -1,12 +1,9 @@
-"""What the API needs of the node it speaks for: the only thing the daemon builds for it.
-
-Everything that changes is a callable, read at each request; nothing here is cached by the API.
-"""
+"""The contract between the HTTP API and the node behind it. The API asks anew for each request."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -37,7 +34,7 @@ class NodeFacts:
     kv_sessions: int = 0
     owned: int = 0
     relayed: int = 0
-    mdns: str = "off"
+    channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off"})  # states of the discovery channels
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()
     quantisation: str | None = None
@@ -59,24 +56,40 @@ class Forwarder(Protocol):
     ) -> Response | None: ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ApiNode:
-    """``text`` and ``spec`` are None while this node cannot own requests (no tokenizer yet, draining, failed): then they are
-    passed on. ``deaf``: requests wait for other nodes and nobody is heard. ``drain`` and ``resume`` return once begun. ``sticky``
-    is the default of the request's ``kv``; ``rng`` draws the seeds of requests without one."""
+class ApiNode(Protocol):
+    """The node as the API sees it; `node.status.ThisNode` implements it."""
 
     chain: Chain
-    directory: Callable[[], Directory]
-    facts: Callable[[], NodeFacts]
-    text: Callable[[], Text | None] = lambda: None
-    spec: Callable[[], ModelSpec | None] = lambda: None
-    engine: Callable[[], Engine | None] = lambda: None
-    routing: Callable[[str | None], Mapping[str, Any]] = lambda _model: {"config": {}, "models": {}}
     events: EventLog
-    registry: CollectorRegistry = field(default_factory=CollectorRegistry)
-    drain: Callable[[], Awaitable[None]]
-    resume: Callable[[], Awaitable[None]]
-    pass_on: Forwarder | None = None
-    deaf: Callable[[], bool] = lambda: False
-    sticky: bool = True
-    rng: random.Random = field(default_factory=random.SystemRandom)
+    registry: CollectorRegistry
+    pass_on: Forwarder | None
+    sticky: bool  # the default of a request's ``kv``
+    rng: random.Random  # draws the seeds of requests without one
+
+    def directory(self) -> Directory: ...
+
+    def facts(self) -> NodeFacts: ...
+
+    def text(self) -> Text | None:
+        """The tokenizer; None while this node cannot own requests (none yet, draining, failed) and forwards them."""
+        ...
+
+    def spec(self) -> ModelSpec | None: ...
+
+    def engine(self) -> Engine | None: ...
+
+    def routing(self, model: str | None) -> Mapping[str, Any]:
+        """The body of ``/v1/routing``."""
+        ...
+
+    def deaf(self) -> bool:
+        """True while requests wait for other nodes and none of them is heard."""
+        ...
+
+    async def drain(self) -> None:
+        """Begin to hand work over."""
+        ...
+
+    async def resume(self) -> None:
+        """Take work again."""
+        ...

@@ -26,11 +26,23 @@ from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
 from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided
-from meshd.chain.request import Event, Finished, GenerationRequest, Recovery, RouteUse, Started, Timings, Tokens
+from meshd.chain.request import (
+    Closed,
+    Event,
+    Events,
+    Finished,
+    GenerationRequest,
+    Observed,
+    Recovery,
+    RouteUse,
+    Started,
+    Timings,
+    Tokens,
+)
 from meshd.chain.session import PENDING_S, RETRY_S, Session
 from meshd.chain.steps import Unfinished
 from meshd.chain.streams import SessionStreams
-from meshd.directory import Directory
+from meshd.directory import Roster
 from meshd.dtypes import chunk_rows_of
 from meshd.errors import (
     BadRoute,
@@ -42,8 +54,11 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
+from meshd.eventlog import EventLog
+from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
 from meshd.routing.planner import PlannedRoute, Planner
+from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 log = logging.getLogger(__name__)
@@ -51,7 +66,6 @@ log = logging.getLogger(__name__)
 EVENT_SLACK: Final = 16  # events of a request beside its tokens
 SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
-Notice = Callable[[str, dict[str, Any]], None]
 NewDrafts = Callable[[GenerationRequest], Drafts | None]
 
 
@@ -62,9 +76,9 @@ class EntryParts:
     self_id: NodeId
     links: Links
     planner: Planner
-    directory: Callable[[], Directory]
-    model: Callable[[], ModelSpec | None]
-    notice: Notice
+    roster: Roster
+    served: ServedModel
+    log: EventLog
     rng: random.Random
     max_sessions: int
     drafts: NewDrafts | None
@@ -73,7 +87,9 @@ class EntryParts:
 class _Answer:
     """One request as its client sees it: an iterator of events."""
 
-    def __init__(self, session: SessionId, request: GenerationRequest, spec: ModelSpec) -> None:
+    def __init__(self, session: SessionId, request: GenerationRequest, spec: ModelSpec, observed: Observed) -> None:
+        self._observed = observed
+        self.finished = False
         self.session = session
         self.request = request
         self.spec = spec
@@ -92,7 +108,7 @@ class _Answer:
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
 
     def stop(self) -> None:
-        """`Stoppable`: no more tokens are wanted, the report is."""
+        """`Events.stop`: no more tokens are wanted, the report is."""
         self.stopped = True
         self.on_stop()
 
@@ -114,6 +130,8 @@ class _Answer:
             raise StopAsyncIteration from None
         if isinstance(event, MeshdError):
             raise event
+        self.finished = isinstance(event, Finished)
+        self._observed.emit(event)
         return event
 
     def left_s(self) -> float | None:
@@ -163,9 +181,10 @@ class Entry:
         self._driven: dict[SessionId, _Driven] = {}
         self._answers = 0
         self._nursery: trio.Nursery | None = None
-        self._courier: SessionStreams | None = None
+        self._streams: SessionStreams | None = None
         self._unfinished = Unfinished()
         self._pace = LoadingPace()
+        self.requests: Signal[[GenerationRequest, Observed]] = Signal()
         self.counters: Counter[str] = Counter()
 
     @property
@@ -189,10 +208,10 @@ class Entry:
         return session in self._driven
 
     async def run(
-        self, courier: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Serve until cancelled."""
-        self._courier = courier
+        self._streams = streams
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -202,23 +221,37 @@ class Entry:
                 self._nursery = None  # no more requests
 
     @asynccontextmanager
-    async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[Event]]:
+    async def generate(self, request: GenerationRequest) -> AsyncIterator[Events]:
         """Run ``request`` while inside. Raises the caller's errors here, the room's from the iterator."""
+        observed: Observed = Signal()
+        self.requests.emit(request, observed)
+        outcome = "cancelled"
+        try:
+            answer = self._begin(request, observed)
+            try:
+                yield answer
+            finally:
+                answer.scope.cancel()
+            outcome = "finished" if answer.finished else outcome
+        except MeshdError as error:
+            outcome = error.code
+            raise
+        finally:
+            observed.emit(Closed(outcome))
+
+    def _begin(self, request: GenerationRequest, observed: Observed) -> _Answer:
         if self._nursery is None:
             raise NotReady("the chain is not running yet")
-        spec = self._parts.model()
+        spec = self._parts.served.spec
         if spec is None:
             raise NotReady("this node knows no model yet")
         request = self._checked(request, spec)
         if self._answers >= self._parts.max_sessions:
             raise Busy(f"{self._parts.max_sessions} requests run at this node; try another or later")
-        answer = _Answer(self._new_id(), request, spec)
+        answer = _Answer(self._new_id(), request, spec, observed)
         self._answers += 1
         self._nursery.start_soon(self._run_answer, answer)
-        try:
-            yield answer
-        finally:
-            answer.scope.cancel()
+        return answer
 
     def deliver(self, source: NodeId, message: ChainMessage) -> bool:
         """A message for a session of this entry; False if it has none of that id."""
@@ -226,7 +259,7 @@ class Entry:
         if driven is None:
             return False
         if isinstance(message, Lost) and message.why is LossReason.ROWS and message.node in driven.core.nodes:
-            self._parts.notice("bad_rows", {"peer": message.node, "by": source, "reason": message.detail})
+            self._parts.log.emit("bad_rows", peer=message.node, by=source, reason=message.detail)
         self._carry(driven, driven.core.receive(message, source, trio.current_time()))
         return True
 
@@ -304,7 +337,7 @@ class Entry:
             now = trio.current_time()
             try:
                 return self._begun_route(answer, request, now) or parts.planner.choose(
-                    parts.directory(), spec.digest, spec.num_layers, pinned=request.pinned, now=now
+                    parts.roster.directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now
                 )
             except StageUnavailable as error:
                 self._wait_or_raise(answer, error, now, proven_by=give_up)
@@ -313,15 +346,15 @@ class Entry:
     def _wait_or_raise(self, answer: _Answer, gap: StageUnavailable, now: float, *, proven_by: float) -> None:
         """Return if the missing layers are worth waiting for, else raise why not."""
         parts, digest, left_s = self._parts, answer.spec.digest, answer.left_s()
-        replicas = DirectoryReplicas(parts.planner, parts.directory, digest)
+        replicas = DirectoryReplicas(parts.planner, parts.roster.current, digest)
         pending = any(replicas.pending(layers) for layers in gap.missing)
-        progress = arriving(parts.directory(), digest, gap.missing)
+        progress = arriving(parts.roster.directory, digest, gap.missing)
         if progress is not None:
             answer.waits_for_load |= progress < 1.0
             answer.settles_by = now + SETTLE_S
         if pending and now < proven_by:
             return
-        if left_s and now < answer.settles_by and undecided(parts.directory(), answer.spec):
+        if left_s and now < answer.settles_by and undecided(parts.roster.directory, answer.spec):
             return
         if progress is None or not answer.waits_for_load:
             raise StageUnavailable(gap.missing, pending=True) if pending else gap
@@ -342,7 +375,7 @@ class Entry:
         nodes = tuple(hop.node_id for hop in begun)
         try:
             found = self._parts.planner.choose(
-                self._parts.directory(), spec.digest, spec.num_layers, pinned=nodes, now=now
+                self._parts.roster.directory, spec.digest, spec.num_layers, pinned=nodes, now=now
             )
         except BadRoute:
             return None
@@ -360,13 +393,13 @@ class Entry:
             digest=spec.digest,
             num_layers=spec.num_layers,
             route=planned.hops,
-            replicas=DirectoryReplicas(parts.planner, parts.directory, spec.digest, planned.hops),
+            replicas=DirectoryReplicas(parts.planner, parts.roster.current, spec.digest, planned.hops),
             now=began,
             drafts=parts.drafts(request) if parts.drafts and request.drafts else None,
             chunk_rows=chunk_rows_of(spec.dtype),
         )
         parts.planner.begin(planned, began)
-        parts.notice("route", {"session": session, "mode": planned.mode, "signature": planned.signature})
+        parts.log.emit("route", session=session, mode=planned.mode, signature=planned.signature)
         failure: MeshdError | None = None
         try:
             async with trio.open_nursery() as nursery:
@@ -382,8 +415,8 @@ class Entry:
                 nursery.cancel_scope.cancel()
         finally:
             self._driven.pop(session, None)
-            if self._courier is not None:
-                self._courier.close(session)
+            if self._streams is not None:
+                self._streams.close(session)
             now = trio.current_time()
             tokens = len(core.ids) - len(request.prompt) - len(request.forced)
             failed = failure is not None
@@ -441,13 +474,13 @@ class Entry:
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def _carry(self, driven: _Driven, effects: Iterable[SessionEffect]) -> None:
-        if self._courier is None:
+        if self._streams is None:
             raise RuntimeError("the entry is not running")
         answer = driven.answer
         for effect in effects:
             match effect:
                 case Send():
-                    self._courier.send(effect.to, effect.message, effect.via)
+                    self._streams.send(effect.to, effect.message, effect.via)
                 case Emit():
                     answer.token_times += [trio.current_time()] * len(effect.choices)
                     answer.put(Tokens(effect.choices))
@@ -474,13 +507,13 @@ class Entry:
             {"layers": swap.layers.json(), "from": swap.source, "to": swap.to, "reason": swap.reason}
             for swap in failover.swaps
         ]
-        self._parts.notice("failover", {"session": driven.core.session, "hedge": failover.hedge, "swaps": swaps})
+        self._parts.log.emit("failover", session=driven.core.session, hedge=failover.hedge, swaps=swaps)
 
     def _tell_recovered(self, driven: _Driven, recovery: Recovery) -> None:
         driven.answer.recoveries.append(recovery)
         self.counters["recoveries"] += 1
         self.counters["replayed_tokens"] += recovery.replayed_tokens
-        fields = {
+        fields: dict[str, Any] = {
             "session": driven.core.session,
             "layers": recovery.layers.json(),
             "from": recovery.from_node,
@@ -490,4 +523,4 @@ class Entry:
             "replayed_tokens": recovery.replayed_tokens,
             "exact": recovery.exact,
         }
-        self._parts.notice("recovered", fields)
+        self._parts.log.emit("recovered", **fields)

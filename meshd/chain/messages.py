@@ -45,7 +45,6 @@ from meshd.links.frame import clip
 from meshd.links.interface import Message
 from meshd.vocabulary import Hop, LayerRange, Route, SessionId
 
-PREFIX: Final = "chain."
 MAX_HOPS: Final = 32
 MAX_ROWS: Final = 4096  # in one message
 MAX_CHOICES: Final = 64

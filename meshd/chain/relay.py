@@ -1,6 +1,6 @@
 """The hop side of a node: carries out what `HopTable` decides. A trio shell.
 
-Owns what waits for the engine and the hops' timer. An engine that takes runs without a task gets them so (`Submitting`).
+Owns what waits for the engine and the hops' timer.
 Decisions are in `hops` and `hop`; streams are the courier's.
 """
 
@@ -17,26 +17,30 @@ from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Ou
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason
 from meshd.chain.streams import SessionStreams
 from meshd.errors import BadTensor, Busy, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Engine, Ran, submitting
+from meshd.inference.engine import Ran, Run
+from meshd.inference.served import ServedModel
+from meshd.signals import Signal
 from meshd.vocabulary import NodeId, SessionId
 
 TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
+_NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
 
 
 class Relay:
-    """Serves this node's layers to sessions of any entry. ``engine`` gives what is loaded now, ``forgotten`` hears of sessions
+    """Serves this node's layers to sessions of any entry. ``forgotten`` hears of sessions
     that are over here."""
 
     def __init__(
         self,
         self_id: NodeId,
-        engine: Callable[[], Engine | None],
+        served: ServedModel,
         *,
         forgotten: Callable[[SessionId], None],
         max_sessions: int,
         max_computing: int,
     ) -> None:
-        self._engine = engine
+        self.steps: Signal[[Run, Ran | MeshdError]] = Signal()
+        self._served = served
         self._forgotten = forgotten
         self._hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # what ends the computations of a session
@@ -44,7 +48,7 @@ class Relay:
         self._carrying = False
         self._busy = trio.Event()
         self._nursery: trio.Nursery | None = None
-        self._courier: SessionStreams | None = None
+        self._streams: SessionStreams | None = None
 
     @property
     def sessions(self) -> int:
@@ -61,10 +65,10 @@ class Relay:
         return self._hops.entry_of(session) is not None
 
     async def run(
-        self, courier: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+        self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Serve until cancelled."""
-        self._courier = courier
+        self._streams = streams
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -87,10 +91,10 @@ class Relay:
         if isinstance(message, ForEntry):
             entry = self._hops.entry_of(message.session)
             upstream = self._hops.upstream_of(message.session)
-            if entry is not None and self._courier is not None and upstream != source:
-                self._courier.send(entry, message, upstream)
+            if entry is not None and self._streams is not None and upstream != source:
+                self._streams.send(entry, message, upstream)
             return
-        engine = self._engine()
+        engine = self._served.engine
         info = engine.info if engine else None
         self._hops.held = (
             HeldLayers(info.spec.digest, info.layers, info.generation, windows=info.deterministic and info.rewinds)
@@ -122,14 +126,14 @@ class Relay:
             self._carrying = False
 
     def _carry_out(self, effect: HopEffect) -> None:
-        if self._courier is None or self._nursery is None:
+        if self._streams is None or self._nursery is None:
             return
         match effect:
             case Send():
-                self._courier.send(effect.to, effect.message, effect.via)
-            case Compute() if self._submit(effect):
-                pass
-            case Begin() | Compute() | ReadLog():
+                self._streams.send(effect.to, effect.message, effect.via)
+            case Compute():
+                self._submit(effect)
+            case Begin() | ReadLog():
                 # Known from now on: the session may be over before the task has its first turn.
                 scope = trio.CancelScope()
                 self._stops.setdefault(effect.session, set()).add(scope.cancel)
@@ -137,27 +141,27 @@ class Relay:
             case Forget():
                 self._forget(effect.session)
 
-    def _submit(self, job: Compute) -> bool:
-        """Have the engine begin a run now; False where it needs a task."""
-        engine = submitting(self._engine())
+    def _submit(self, job: Compute) -> None:
+        engine = self._served.engine
         if engine is None:
-            return False
+            self._carry(self._hops.settle(job, _NO_ENGINE, trio.current_time()))
+            return
         settled: list[Ran | MeshdError] = []
         running: list[Callable[[], None]] = []
 
         def settle(result: Ran | MeshdError) -> None:
             settled.append(result)
+            self.steps.emit(job.run, result)
             for stop in running:
                 self._forget_stop(job.session, stop)
             outcome = result if isinstance(result, Ran) else _trouble(result)
-            if self._courier is not None:
-                self._courier.at_once(lambda: self._carry(self._hops.settle(job, outcome, trio.current_time())))
+            if self._streams is not None:
+                self._streams.at_once(lambda: self._carry(self._hops.settle(job, outcome, trio.current_time())))
 
         stop = engine.submit(job.run, settle)
-        if stop is not None and not settled:
+        if not settled:
             running.append(stop)
             self._stops.setdefault(job.session, set()).add(stop)
-        return stop is not None
 
     def _forget_stop(self, session: SessionId, stop: Callable[[], None]) -> None:
         stops = self._stops.get(session)
@@ -169,12 +173,12 @@ class Relay:
     def _forget(self, session: SessionId) -> None:
         for stop in self._stops.pop(session, ()):
             stop()
-        engine = self._engine()
+        engine = self._served.engine
         if engine is not None:
             engine.drop(session)
         self._forgotten(session)
 
-    async def _work(self, job: Begin | Compute | ReadLog, scope: trio.CancelScope) -> None:
+    async def _work(self, job: Begin | ReadLog, scope: trio.CancelScope) -> None:
         """One question to the engine."""
         if scope.cancel_called:
             return
@@ -187,14 +191,12 @@ class Relay:
             return
         self._carry(self._hops.settle(job, outcome, trio.current_time()))
 
-    async def _ask_engine(self, job: Begin | Compute | ReadLog) -> Outcome:
-        engine = self._engine()
+    async def _ask_engine(self, job: Begin | ReadLog) -> Outcome:
+        engine = self._served.engine
         outcome: Outcome
         try:
             if engine is None:
-                outcome = RunFailed(LossReason.STALE, "this node holds no layers any more")
-            elif isinstance(job, Compute):
-                outcome = await engine.run(job.run)
+                outcome = _NO_ENGINE
             elif isinstance(job, Begin):
                 outcome = Kept(await engine.open(job.opening))
             else:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from meshd.inference.engine import Choice, Sampling
+from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
@@ -108,17 +109,30 @@ class Finished:
 Event = Started | Tokens | Finished
 
 
-@runtime_checkable
-class Stoppable(Protocol):
-    """What the event stream of `Chain.generate` should also be: an answer that ended for a reason only the API can see (a
-    stop string) is finished with its report, not cancelled."""
+@dataclass(frozen=True, slots=True)
+class Closed:
+    """The last thing that observers of a request get. ``outcome`` is finished, cancelled or an error code."""
+
+    outcome: str
+
+
+Observed = Signal[[Event | Closed]]
+"""The events of one request, as its client takes them."""
+
+
+class Events(Protocol):
+    """The event stream of one request."""
+
+    def __aiter__(self) -> AsyncIterator[Event]: ...
+
+    async def __anext__(self) -> Event: ...
 
     def stop(self) -> None:
-        """No more tokens are wanted: the next event is `Finished`, reason ``stop``. Never waits, never fails."""
+        """End the answer early, as for a stop string: `Finished` follows, with reason ``stop``. Never waits, never fails."""
         ...
 
 
 class Chain(Protocol):
     """The entry's service. Leaving the context cancels the request everywhere."""
 
-    def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[Event]]: ...
+    def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...

@@ -27,7 +27,7 @@ from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 
 # Text to go on with: to a question without a chat template a model may say nothing (SmolLM2 ends half of such answers at once).
-PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper who"
+PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse supervisor who"
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,7 +100,7 @@ def uninstall(user: User = False, state: StateDir = None) -> None:
     _check_rights(service)
     if service.kind == "cron":
         _set_cron(boot_files.without_cron_line(_cron_now()))
-        _end_keeper(service)
+        _end_supervisor(service)
         service.file.unlink()
     else:
         _must([*service.systemctl, "disable", "--now", "meshd"], timeout_s=_STOP_S)
@@ -124,7 +124,7 @@ def status(user: User = False, state: StateDir = None, as_json: Json = False) ->
 
 def describe(service: Service) -> dict[str, Any]:
     """The document of ``status --json``."""
-    pid = _keeper(service) if service.kind == "cron" else None
+    pid = _supervisor(service) if service.kind == "cron" else None
     if service.kind != "cron" and service.file.exists():
         told = run([*service.systemctl, "show", "meshd", "--property=MainPID,ActiveState"]).text
         facts = dict(line.split("=", 1) for line in told.splitlines() if "=" in line)
@@ -223,7 +223,7 @@ def _install_cron(service: Service) -> None:
     write_whole(service.file, script.encode())
     service.file.chmod(0o700)
     _set_cron(boot_files.cron_table(_cron_now(), home))
-    _end_keeper(service)
+    _end_supervisor(service)
     # In a session of its own and nobody's child: it stays when this process goes.
     subprocess.run(  # noqa: S603 - our own script
         ["/bin/sh", "-c", '"$0" </dev/null >/dev/null 2>&1 &', str(service.file)], start_new_session=True, check=True
@@ -241,7 +241,7 @@ def _set_cron(table: str) -> None:
         raise LocalError(f"the crontab cannot be changed: {done.last_line}")
 
 
-def _keeper(service: Service) -> int | None:
+def _supervisor(service: Service) -> int | None:
     """The pid of the script that keeps the daemon running."""
     try:
         pid = int((service.file.parent / "run.pid").read_text(encoding="ascii"))
@@ -251,14 +251,14 @@ def _keeper(service: Service) -> int | None:
     return pid if str(service.file).encode() in words else None
 
 
-def _end_keeper(service: Service) -> None:
+def _end_supervisor(service: Service) -> None:
     """It passes SIGTERM on to the daemon and ends after it."""
-    pid = _keeper(service)
+    pid = _supervisor(service)
     if pid is None:
         return
     os.kill(pid, signal.SIGTERM)
     give_up = time.monotonic() + _STOP_S
-    while _keeper(service) is not None:
+    while _supervisor(service) is not None:
         if time.monotonic() >= give_up:
             raise LocalError(f"process {pid} does not end; look at it with: ps -fp {pid}")
         time.sleep(0.1)

@@ -11,13 +11,12 @@ import contextlib
 import json
 import random
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, Roster
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
 from meshd.election.claims import Claim
 from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
@@ -29,38 +28,37 @@ from meshd.identity.state_folder import write_whole
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.routing.overclaim import as_delivered
+from meshd.signals import Signal
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
-HOLD: Final = "election.hold"
 ANSWER_S: Final = 5.0
 LOOK_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
 
 
 class ElectionService:
-    """One node's election for one model. Run it in a nursery. ``on_claim`` is called when `claim` or `reason` changed."""
+    """One node's election for one model. Run it in a nursery. ``changed`` is emitted when `claim` or `reason` changed."""
 
     def __init__(
         self,
-        me: NodeId,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
         spec: ModelSpec,
         settings: ElectionSettings,
-        *,
         epoch: int,
         pinned: LayerRange | None,
         resume: LayerRange | None,
-        keeper: EngineSupervisor,
-        links: Links,
-        directory: Callable[[], Directory],
-        log: EventLog,
-        on_claim: Callable[[], None],
+        supervisor: EngineSupervisor,
         remember: Callable[[LayerRange], None],
     ) -> None:
-        self._me, self._spec, self._settings = me, spec, settings
-        self._keeper, self._links, self._directory, self._log = keeper, links, directory, log
-        self._on_claim, self._remember = on_claim, remember
+        self._me, self._spec, self._settings = roster.self_id, spec, settings
+        self._supervisor, self._links, self._roster, self._log = supervisor, links, roster, log
+        self._remember = remember
+        self.changed: Signal[[]] = Signal()
         self._elector = Elector(
-            me,
+            self._me,
             spec,
             settings,
             rng=random.Random(),  # noqa: S311 - spreads decisions, guards nothing
@@ -76,7 +74,7 @@ class ElectionService:
         self._changed_range = trio.Event()
         self._shown_reason = ""
         self.claim: Loading | None = None
-        keeper.report_to(self)
+        supervisor.report_to(self)
 
     @property
     def reason(self) -> str:
@@ -103,7 +101,7 @@ class ElectionService:
     def _show_reason(self) -> None:
         if self.reason != self._shown_reason:
             self._shown_reason = self.reason
-            self._on_claim()
+            self.changed.emit()
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """A peer asks whether this node stays. Raises what a damaged question is."""
@@ -113,7 +111,7 @@ class ElectionService:
         await stream.send(answer.message())
         await stream.end()
 
-    # --- what the keeper reports --------------------------------------------------------------------------------------
+    # --- what the supervisor reports --------------------------------------------------------------------------------------
 
     def progressed(self, progress: float) -> None:
         self._carry(self._elector.progressed(progress, trio.current_time()))
@@ -137,7 +135,7 @@ class ElectionService:
 
     def _look(self) -> None:
         """Show the elector the room as it is."""
-        now, present = trio.current_time(), taking_part(self._directory())
+        now, present = trio.current_time(), taking_part(self._roster.directory)
         view = RoomView(
             adverts=tuple(as_delivered(member) for member in present),
             admitted=frozenset(member.node_id for member in present if member.admitted),
@@ -157,10 +155,10 @@ class ElectionService:
                 case Load(layers, beside, why):
                     text = f"takes layers {layers} ({WHY_WORDS.get(why, why)})"
                     self._log.emit("stage", text=text, layers=layers.json(), beside=beside, why=why)
-                    self._keeper.load(layers)
+                    self._supervisor.load(layers)
                 case Drop(layers):
                     self._log.emit("stage", text=f"drops layers {layers}", layers=layers.json(), why="drop")
-                    self._keeper.drop(layers)
+                    self._supervisor.drop(layers)
                 case AskHold(peer, request):
                     if self._nursery is not None:
                         self._nursery.start_soon(self._ask, peer, request.message())
@@ -210,7 +208,7 @@ class ElectionService:
             if loading is not None and (self.claim is None or loading.layers != self.claim.layers):
                 self._log.emit("claim", text=f"claims layers {loading.layers}", layers=loading.layers.json())
             self.claim = loading
-            self._on_claim()
+            self.changed.emit()
 
 
 def taking_part(directory: Directory) -> list[Member]:
@@ -235,13 +233,6 @@ def claim_of(advert: Advert) -> Claim:
         moving=advert.offer.layers is not None,
         progress=0.0 if loading is None or loading.stage == "claimed" else max(loading.progress, 0.001),
     )
-
-
-def shown(held_loading: Loading | None, claim: Loading | None) -> Loading | None:
-    """What the advert says is being taken: the load, once there is one, else the claim."""
-    if held_loading is not None:
-        return held_loading
-    return replace(claim, progress=0.0) if claim is not None else None
 
 
 # --- the last range ---------------------------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import trio
 
+from meshd.config import Config
 from meshd.gossip.addresses import advertised, interfaces, is_literal
 from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
@@ -38,23 +39,18 @@ _log = logging.getLogger(__name__)
 Found = Callable[[Sequence[Endpoint]], None]
 
 
-class MdnsChannel:
-    """Announces and browses while `run` runs. ``found`` and ``gone`` are called in trio's thread."""
+def mdns_channel(config: Config, node_id: NodeId, bound: Endpoint) -> MdnsChannel | None:
+    """The channel, unless it is switched off or the node listens on loopback only."""
+    return MdnsChannel(node_id, bound) if config.mdns and not bound.is_loopback else None
 
-    def __init__(
-        self,
-        node_id: NodeId,
-        *,
-        addresses: Callable[[], Sequence[Endpoint]],
-        bound: Endpoint,
-        found: Found,
-        gone: Found,
-    ) -> None:
+
+class MdnsChannel:
+    """A `DiscoveryChannel` that announces this node and browses for others."""
+
+    def __init__(self, node_id: NodeId, bound: Endpoint) -> None:
         self._node_id = node_id
-        self._addresses = addresses
+        self._addresses: tuple[Endpoint, ...] = ()
         self._bound = bound
-        self._found = found
-        self._gone = gone
         self._changed = trio.Event()
         self._heard: dict[str, tuple[Endpoint, ...]] = {}
         self._fault: str | None = None
@@ -69,15 +65,15 @@ class MdnsChannel:
             return "starting"
         return f"on, {len(self._heard)} heard" if self._heard else "on, no peers heard"
 
-    def readdress(self) -> None:
-        """Our addresses changed: announce anew."""
+    def announce(self, addresses: tuple[Endpoint, ...]) -> None:
+        self._addresses = addresses
         self._changed.set()
 
-    async def run(self) -> None:
+    async def run(self, found: Found, gone: Found) -> None:
         """Until cancelled; never raises for anything the network does."""
         while True:
             self._changed = trio.Event()
-            session = _Session(self._node_id, self._bound, tuple(self._addresses()), self._listener())
+            session = _Session(self._node_id, self._bound, self._addresses, self._listener(found, gone))
             try:
                 await trio.to_thread.run_sync(session.open, abandon_on_cancel=True)
                 self._fault, self._running = None, True
@@ -91,26 +87,26 @@ class MdnsChannel:
                 self._running = False
                 await _close(session)
 
-    def _listener(self) -> Callable[[str, tuple[Endpoint, ...] | None], None]:
+    def _listener(self, found: Found, gone: Found) -> Callable[[str, tuple[Endpoint, ...] | None], None]:
         token = trio.lowlevel.current_trio_token()
 
         def heard(name: str, endpoints: tuple[Endpoint, ...] | None) -> None:
             try:
-                token.run_sync_soon(self._take, name, endpoints)
+                token.run_sync_soon(self._take, name, endpoints, found, gone)
             except trio.RunFinishedError:
                 _log.debug("mDNS heard %s after the end", name)
 
         return heard
 
-    def _take(self, name: str, endpoints: tuple[Endpoint, ...] | None) -> None:
+    def _take(self, name: str, endpoints: tuple[Endpoint, ...] | None, found: Found, gone: Found) -> None:
         before = self._heard.pop(name, ())
         if endpoints and len(self._heard) < _MAX_HEARD:
             self._heard[name] = endpoints
         now = self._heard.get(name, ())
         if lost := [e for e in before if e not in now]:
-            self._gone(lost)
+            gone(lost)
         if now:
-            self._found(now)
+            found(now)
 
 
 class _Session:

@@ -77,7 +77,7 @@ class Seeds:
     def _make_room(self) -> bool:
         """Drop the oldest that nobody asked for by name."""
         for endpoint, via in self._via.items():
-            if via not in ("join", "next"):
+            if via != "join":
                 self._forget(endpoint)
                 return True
         return False

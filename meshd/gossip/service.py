@@ -1,7 +1,7 @@
 """The gossip service of a daemon: the core with sockets, a clock and links around it.
 
 Owns performing the core's effects and nothing else; every decision is the core's. One nursery holds it all: a reader for each
-socket, the timer, exchanges and checks over links (bounded), and as asked for the address watch, mDNS, the health sampler and
+socket, the timer, exchanges and checks over links (bounded), and as asked for the address watch, the discovery channels and
 the file of remembered peers.
 
 The timer drains the sockets before it lets the core look at its deadlines: after a stall of this process the answers are
@@ -16,29 +16,35 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import trio
 
-from meshd.directory import Member
+from meshd.directory import Member, Roster
 from meshd.errors import BadDatagram, MeshdError
+from meshd.eventlog import EventLog
 from meshd.gossip import addresses as own_addresses
 from meshd.gossip import seeds
 from meshd.gossip.addresses import is_literal
+from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
-from meshd.gossip.mdns import MdnsChannel
-from meshd.gossip.messages import EXCHANGE_BYTES, Sign, Verify
+from meshd.gossip.messages import EXCHANGE_BYTES
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.gossip.transport import UdpSocket, UdpTransport
-from meshd.links.interface import Link, Links, Message, Stream
+from meshd.identity.mesh_key import KeyRing
+from meshd.identity.node_key import Identity, Signer, verify_untrusted
+from meshd.identity.sealed import Opener, Sealer
+from meshd.links.interface import Link, Message, Stream
+from meshd.links.pool import LinkPool
+from meshd.signals import Signal
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId
 
 PUSH_PULL: Final = "gossip.pushpull"
 CHECK: Final = "gossip.check"
-STREAM_KINDS: Final = (PUSH_PULL, CHECK)
 
 _REFRESH_S: Final = 1.0  # members are told this often at least: ages and health move without a change
 _WATCH_S: Final = 5.0  # own addresses, suspends
@@ -52,96 +58,68 @@ _GOODBYES: Final = (0.0, 0.1, 0.1)
 _log = logging.getLogger(__name__)
 
 
-class Seal(Protocol):
-    """`meshd.identity.sealed.Sealer`."""
-
-    def seal(self, payload: bytes) -> bytes: ...
-
-
-class Unseal(Protocol):
-    """`meshd.identity.sealed.Opener`."""
-
-    def open_untrusted(self, data: bytes) -> tuple[NodeId, bytes, bytes]: ...
-
-
 @dataclass(frozen=True, slots=True)
 class GossipOptions:
     """What a daemon may ask for beside the core."""
 
     join: tuple[Endpoint, ...] = ()
     advertise: Endpoint | None = None
-    mdns: bool = True
+    channels: Mapping[str, DiscoveryChannel] = field(default_factory=dict)
     remembered: Path | None = None
 
 
 class GossipService:
-    """See the module. ``bound`` is the mesh address with its real port; ``links`` may be set later.
+    """Keeps the roster up to date and logs membership events.
 
-    ``on_change(members)`` is called in the event loop when anything changed and once a second; ``on_event(name, fields)``
-    for the event log, with ``node`` and ``name`` of whom it is about among the fields; ``on_addresses`` when what should be
-    advertised changes (the daemon answers with `set_advert`); ``on_packet`` for every datagram of another node itself. None
-    of them may block or raise. ``keeps_to_another(node, boot)``: that run of the node is not listened to, for another one
-    answers.
+    ``bound`` is the mesh address with its real port. ``moved`` is emitted when the addresses to advertise have changed; its
+    subscriber answers with `set_advert`.
     """
 
     def __init__(
         self,
+        roster: Roster,
+        log: EventLog,
+        links: LinkPool,
+        *,
+        identity: Identity,
+        ring: KeyRing | None,
         advert: Advert,
         settings: GossipSettings,
-        *,
         sockets: Sequence[UdpSocket],
         bound: Endpoint,
-        sealer: Seal,
-        opener: Unseal,
-        boot: bytes,
-        sign: Sign,
-        verify: Verify,
-        links: Links | None = None,
-        options: GossipOptions | None = None,
-        on_change: Callable[[list[Member]], None],
-        on_event: Callable[[str, Mapping[str, Any]], None],
-        on_addresses: Callable[[tuple[Endpoint, ...]], None] | None = None,
-        sampler: Callable[[], Any] | None = None,
-        on_packet: Callable[[NodeId], None] | None = None,
-        keeps_to_another: Callable[[NodeId, bytes], bool] = lambda _node, _boot: False,
+        options: GossipOptions,
         rng: random.Random | None = None,
     ) -> None:
-        self.links = links
-        self.rejected: Counter[str] = Counter()  # datagrams that were not ours to read, by reason
-        self._options = options or GossipOptions()
+        self.rejected: Counter[str] = Counter()  # datagrams that could not be opened or read, by reason
+        self.moved: Signal[[]] = Signal()
+        self._roster, self._log, self._links = roster, log, links
+        self._options = options
         self._transport = UdpTransport(sockets)
         self._bound = bound
-        self._sealer, self._opener, self._boot = sealer, opener, boot
-        self._on_change, self._on_event, self._on_addresses = on_change, on_event, on_addresses
-        self._on_packet = on_packet
-        self._keeps_to_another = keeps_to_another
+        self._sealer, self._opener, self._boot = (
+            Sealer(ring, identity.node_id, identity.boot),
+            Opener(ring),
+            identity.boot,
+        )
         self._muted = False
         self._core = GossipCore(
-            advert, settings, sign=sign, verify=verify, rng=rng or random.SystemRandom(), now=trio.current_time()
-        )
-        self._sampler = sampler
-        self._discovery = MdnsChannel(
-            advert.node_id,
-            addresses=lambda: self._core.advert.addresses,
-            bound=bound,
-            found=lambda endpoints: self.join(endpoints, via="mdns"),
-            gone=self._withdrawn,
+            advert,
+            settings,
+            sign=Signer(identity.key),
+            verify=verify_untrusted,
+            rng=rng or random.SystemRandom(),
+            now=trio.current_time(),
         )
         self._sleep = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._busy = 0
-        self._addresses = advert.addresses
+        self.addresses = advert.addresses
 
     # --- what the daemon asks -----------------------------------------------------------------------------------------
 
     @property
     def node_id(self) -> NodeId:
         return self._core.node_id
-
-    @property
-    def mdns(self) -> str:
-        """For ``/status``."""
-        return self._discovery.state if self._options.mdns else "off"
 
     @property
     def send_errors(self) -> Mapping[str, int]:
@@ -178,7 +156,14 @@ class GossipService:
         before = self._core.advert.addresses
         self._perform(self._core.set_advert(advert, trio.current_time()))
         if advert.addresses != before:
-            self._discovery.readdress()
+            for channel in self._options.channels.values():
+                channel.announce(advert.addresses)
+        self._publish()
+
+    def rekey(self, ring: KeyRing) -> None:
+        """Seal and open datagrams with another key ring."""
+        self._sealer.rekey(ring)
+        self._opener.rekey(ring)
 
     def set_health(self, health: Health) -> None:
         self._perform(self._core.set_health(health, trio.current_time()))
@@ -206,7 +191,7 @@ class GossipService:
             self._perform(self._core.leave(trio.current_time()))
 
     async def serve(self, peer: NodeId, first: Message, stream: Stream) -> None:
-        """A stream of one of `STREAM_KINDS` that a peer opened. Never raises for what the peer does."""
+        """Serve a ``gossip.*`` stream that a peer opened. Never raises for what the peer does."""
         try:
             with trio.fail_after(_EXCHANGE_S):
                 if first.kind == CHECK:
@@ -247,10 +232,9 @@ class GossipService:
         if options.remembered is not None:
             self.join(seeds.read_peers(options.remembered), via="remembered")
             nursery.start_soon(self._remember, options.remembered)
-        if options.mdns:
-            nursery.start_soon(self._discovery.run)
-        if self._sampler is not None:
-            nursery.start_soon(self._sampler)
+        for name, channel in options.channels.items():
+            channel.announce(self.addresses)
+            nursery.start_soon(channel.run, partial(self.join, via=name), partial(self._core.withdraw, via=name))
 
     async def _read(self, sock: UdpSocket) -> None:
         while True:
@@ -273,18 +257,17 @@ class GossipService:
                 sender, boot, payload = self._opener.open_untrusted(data)
                 if sender == self._core.node_id:
                     self._core.echo(source) if boot == self._boot else self.cloned(source)
-                elif self._keeps_to_another(sender, boot):
+                elif self._links.keeps_to_another(sender, boot):
                     self._perform(self._core.doubled(sender, source, trio.current_time()))
                 else:
                     self._perform(self._core.receive(payload, sender, source, trio.current_time()))
-                    if self._on_packet is not None:
-                        self._on_packet(sender)
+                    self._links.heard(sender)
             except BadDatagram as error:
                 self.rejected[getattr(error, "reason", "schema")] += 1
 
     async def _refresh(self) -> None:
         while True:
-            self._on_change(self.members())
+            self._publish()
             await trio.sleep(_REFRESH_S)
 
     async def _watch(self) -> None:
@@ -303,9 +286,9 @@ class GossipService:
                 self._perform(self._core.resumed(gap_s, trio.current_time()))
 
     def _moved(self, told: tuple[Endpoint, ...]) -> None:
-        if told != self._addresses and self._on_addresses is not None:
-            self._addresses = told
-            self._on_addresses(told)
+        if told != self.addresses:
+            self.addresses = told
+            self.moved.emit()
 
     async def _resolve(self, name: Endpoint) -> None:
         """A name of ``--join`` to addresses, again and again: it may not be known yet, and may move. Each by itself, for one
@@ -323,13 +306,10 @@ class GossipService:
                 await trio.to_thread.run_sync(seeds.write_peers, path, known)
                 remembered = known
 
-    def _withdrawn(self, endpoints: Sequence[Endpoint]) -> None:
-        self._core.withdraw(endpoints, via="mdns")
-
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def _perform(self, effects: list[Effect]) -> None:
-        changed = False
+        changed, events = False, []
         for effect in () if self._muted else effects:
             match effect:
                 case SendDatagram():
@@ -341,13 +321,23 @@ class GossipService:
                 case Changed():
                     changed = True
                 case Event():
-                    self._on_event(effect.name, {"node": effect.node, "name": effect.label, **effect.fields})
-        if changed:
-            self._on_change(self.members())
+                    events.append(effect)
+        if changed or events:
+            self._publish(events)
         self._sleep.deadline = self._core.deadline()
 
+    def _publish(self, events: Sequence[Event] = ()) -> None:
+        me, *peers = self.members()
+        self._roster.set_self(me.advert)
+        self._roster.set_peers(peers)
+        directory = self._roster.build()
+        # Log the display name after the update: a newcomer may share a name, which changes both labels.
+        for event in events:
+            self._log.emit(event.name, node=event.node, name=directory.label(event.node), **event.fields)
+        self._roster.changed.emit(directory)
+
     def _start(self, task: Callable[[Any], Any], effect: Effect) -> None:
-        if self.links is not None and self._nursery is not None and self._busy < _TASKS:
+        if self._nursery is not None and self._busy < _TASKS:
             self._busy += 1
             self._nursery.start_soon(self._bounded, task, effect)
 
@@ -362,8 +352,7 @@ class GossipService:
             self._busy -= 1
 
     async def _check(self, check: Check) -> None:
-        assert self.links is not None  # noqa: S101 - `_start` has looked
-        link = await self.links.get(check.node, deadline_s=_CHECK_S)
+        link = await self._links.get(check.node, deadline_s=_CHECK_S)
         stream = await link.open(Message(CHECK))
         with _ending(stream):
             if await stream.receive() is not None:
@@ -388,10 +377,9 @@ class GossipService:
             await stream.end()
 
     async def _reach(self, exchange: Exchange) -> Link:
-        assert self.links is not None  # noqa: S101 - `_start` has looked
         if exchange.node is not None:
-            return await self.links.get(exchange.node)
-        link = await self.links.dial(exchange.endpoints[0])
+            return await self._links.get(exchange.node)
+        link = await self._links.dial(exchange.endpoints[0])
         self._core.met(exchange.endpoints[0], link.peer)
         return link
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import hmac
 import struct
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from typing import Final, TypeVar
 
 from cryptography.exceptions import InvalidTag
@@ -120,13 +120,12 @@ class ReplayWindow:
 
 
 class Opener:
-    """Opens what others sealed with any key of the ring. ``rejected`` counts refusals by reason."""
+    """Opens what others sealed with any key of the ring."""
 
     def __init__(self, ring: KeyRing | None) -> None:
         self._windows: OrderedDict[_Name, ReplayWindow] = OrderedDict()
         self._ciphers: OrderedDict[tuple[bytes, _Name], ChaCha20Poly1305] = OrderedDict()  # by key id, too
         self._gossip_keys: dict[bytes, bytes] = {}
-        self.rejected: Counter[str] = Counter()
         self.rekey(ring)
 
     def rekey(self, ring: KeyRing | None) -> None:
@@ -135,13 +134,6 @@ class Opener:
 
     def open_untrusted(self, data: bytes) -> tuple[NodeId, bytes, bytes]:
         """Sender, its boot, and the payload. Raises only RejectedDatagram (a BadDatagram)."""
-        try:
-            return self._open_untrusted(data)
-        except RejectedDatagram as refused:
-            self.rejected[refused.reason] += 1
-            raise
-
-    def _open_untrusted(self, data: bytes) -> tuple[NodeId, bytes, bytes]:
         key_id, sender, boot, counter = self._head_untrusted(data)
         name = sender, boot
         window = self._windows.get(name)

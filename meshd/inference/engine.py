@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, Final, Protocol, cast, runtime_checkable
+from typing import Annotated, Final, Protocol, runtime_checkable
 
 from msgspec import Meta, Struct
 
@@ -160,6 +160,10 @@ class EngineHealth:
     counters: dict[str, Size] = field(default_factory=dict)
 
 
+Settle = Callable[[Ran | MeshdError], None]
+Withdraw = Callable[[], None]
+
+
 class Engine(Protocol):
     """Layers that can be run. Every call may raise `EngineFailed` (the worker died) or be cancelled safely."""
 
@@ -170,9 +174,13 @@ class Engine(Protocol):
         """The last known state; never waits."""
         ...
 
-    async def run(self, run: Run) -> Ran:
-        """Compute one step. Raises NeedRows(have) if the session ends before ``start``, Busy when there is no room,
-        RangeNotHeld for layers that are not loaded, BadTensor for rows of the wrong size or not finite."""
+    def submit(self, run: Run, settle: Settle) -> Withdraw:
+        """Start one step without spawning a task (saves 90 of 200 us a step, measured). `supervisor.compute` awaits it.
+
+        ``settle`` is called once, later or before this returns, unless the run is withdrawn first. It gets the result or an
+        error: NeedRows(have) if the session ends before ``start``, Busy when there is no room, RangeNotHeld for layers that are
+        not loaded, BadTensor for rows of the wrong size or not finite, EngineFailed.
+        """
         ...
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
@@ -199,25 +207,6 @@ class Engine(Protocol):
     async def aclose(self) -> None:
         """Stop, with a deadline; idempotent."""
         ...
-
-
-Settle = Callable[[Ran | MeshdError], None]
-
-
-class Submitting(Protocol):
-    """What an engine should also be for whoever has many runs and a task for none of them: a task's start and its turns cost
-    more than the step's message (measured: 90 of 200 us), and eight steps that go out one after the other arrive together."""
-
-    def submit(self, run: Run, settle: Settle) -> Callable[[], None] | None:
-        """As `Engine.run`, begun before this returns; ``settle`` is called once with what came of it, later or at once. What is
-        returned withdraws the run: ``settle`` is not called any more. None: this run needs a task, nothing was begun."""
-        ...
-
-
-def submitting(engine: Engine | None) -> Submitting | None:
-    """``engine`` as `Submitting`, if it is. Asked for every step: a look at the class takes a tenth of what `isinstance` takes
-    with a protocol."""
-    return cast(Submitting, engine) if hasattr(engine, "submit") else None
 
 
 @runtime_checkable

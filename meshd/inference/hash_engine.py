@@ -4,17 +4,16 @@ Owns when things run: one forward at a time, and everything that waits when a fo
 overlap as they do on a real stage. A forward sleeps ``step_ms`` times its share of the model's layers, whatever its rows.
 `HashStage` has the arithmetic, `HashSessions` the state.
 
-There is no scheduler task. Whoever holds the lock runs the batch for all who wait; a waiter that is cancelled while it leads
-puts the others' jobs back, and the next holder of the lock takes them. Times are milliseconds where named so.
+A task exists only while runs wait. Short runs of a model that takes no time are computed at once.
 """
 
 from __future__ import annotations
 
+import contextvars
 import math
 import struct
 from bisect import bisect_right
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
@@ -24,7 +23,7 @@ from typing import Final
 import trio
 
 from meshd.errors import BadTensor, Busy, EngineFailed, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Choice, EngineHealth, EngineInfo, Opening, Ran, Run, Sampling, Settle
+from meshd.inference.engine import Choice, EngineHealth, EngineInfo, Opening, Ran, Run, Sampling, Settle, Withdraw
 from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of, usable_tokens
 from meshd.inference.scheduler import Rate
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -353,11 +352,19 @@ MAX_BATCH = 32
 SHORT_ROWS = 16  # more are worth a turn of the others
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Job:
     run: Run
     arrived: float
-    result: Ran | MeshdError | None = None
+    settle: Settle | None  # None once it is settled or withdrawn
+
+    def withdraw(self) -> None:
+        self.settle = None
+
+    def finish(self, result: Ran | MeshdError) -> None:
+        settle, self.settle = self.settle, None
+        if settle is not None:
+            settle(result)
 
 
 class HashEngine:
@@ -399,8 +406,8 @@ class HashEngine:
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms,
         )
-        self._lock = trio.Lock()
-        self._waiting: deque[_Job] = deque()
+        self._working = False
+        self._waiting: list[_Job] = []
         self._batch: list[_Job] = []  # of the forward that runs
         self._closed = False
         self._forwards = 0
@@ -416,7 +423,7 @@ class HashEngine:
         return EngineHealth(
             tick=self._forwards,
             busy_ms=busy_ms,
-            queue_depth=len(self._waiting),
+            queue_depth=sum(job.settle is not None for job in self._waiting),
             sessions=len(self._sessions),
             kv_used_bytes=self._sessions.kv_used_bytes,
             kv_total_bytes=self._sessions.kv_total_bytes,
@@ -426,54 +433,36 @@ class HashEngine:
             counters={"forwards": self._forwards},
         )
 
-    async def run(self, run: Run) -> Ran:
-        job = _Job(run, trio.current_time())
-        self._waiting.append(job)
-        try:
-            async with self._lock:
-                if job.result is None and not self._closed:
-                    await self._forward()
-        except trio.Cancelled:
-            if job in self._waiting:
-                self._waiting.remove(job)
-            raise
-        if isinstance(job.result, MeshdError):
-            raise job.result
-        if job.result is None:
-            raise EngineFailed("the engine was closed")
-        return job.result
+    def submit(self, run: Run, settle: Settle) -> Withdraw:
+        job = _Job(run, trio.current_time(), settle)
+        if self._closed:
+            job.finish(EngineFailed("the engine was closed"))
+        elif self.step_ms == 0.0 and run.n <= SHORT_ROWS and not self._working:
+            self._compute([job], job.arrived)
+        else:
+            self._waiting.append(job)
+            if not self._working:
+                self._working = True
+                # It stands in for a worker process, so it belongs to no caller. It ends when nothing waits.
+                trio.lowlevel.spawn_system_task(self._work, context=contextvars.copy_context())
+        return job.withdraw
 
-    def submit(self, run: Run, settle: Settle) -> Callable[[], None] | None:
-        """`Submitting`, for short runs of a model that takes no time."""
-        if self.step_ms > 0.0 or run.n > SHORT_ROWS or self._waiting or self._lock.locked() or self._closed:
-            return None
-        job = _Job(run, trio.current_time())
-        self._compute([job], job.arrived)
-        if job.result is not None:
-            settle(job.result)
-        return _nothing
-
-    async def _forward(self) -> None:
-        """One forward over everything that waits, up to a batch. Called with the lock held."""
-        batch = self._batch = [self._waiting.popleft() for _ in range(min(self._max_batch, len(self._waiting)))]
-        began = self._forward_began = trio.current_time()
-        share = max(len(job.run.layers) for job in batch) / self._stage.num_layers
-        try:
+    async def _work(self) -> None:
+        while wanted := [job for job in self._waiting if job.settle]:
+            self._batch, self._waiting = wanted[: self._max_batch], wanted[self._max_batch :]
+            began = self._forward_began = trio.current_time()
+            share = max(len(job.run.layers) for job in self._batch) / self._stage.num_layers
             await trio.sleep(self.step_ms * share / 1000.0)
-        except trio.Cancelled:
-            self._waiting.extendleft(job for job in reversed(batch) if job.result is None)
-            raise
-        finally:
-            self._forward_began, self._batch = None, []
-        if not self._closed:
-            self._compute(batch, began)
+            self._forward_began = None
+            self._compute([job for job in self._batch if job.settle], began)
+        self._working, self._waiting, self._batch = False, [], []
 
     def _compute(self, batch: Sequence[_Job], began: float) -> None:
         self._forwards += 1
         now = trio.current_time()
-        batch = [job for job in batch if job.result is None]
         for job in batch:
-            job.result = self._run_one(job, began, len(batch))
+            if job.settle:  # settling an earlier job may have ended this one's session
+                job.finish(self._run_one(job, began, len(batch)))
         behind = sum(max(0, job.run.start + job.run.n - max(job.run.start, job.run.prompt_len)) for job in batch)
         self._rate.add(behind, now)
 
@@ -498,9 +487,8 @@ class HashEngine:
     def drop(self, session: SessionId) -> None:
         """Also what waits or is under way for it: computed later, it would make the session anew, for good."""
         for job in (*self._waiting, *self._batch):
-            if job.run.session == session and job.result is None:
-                job.result = NeedRows(0)
-        self._waiting = deque(job for job in self._waiting if job.result is None)
+            if job.run.session == session:
+                job.finish(NeedRows(0))
         self._sessions.drop(session)
 
     def evict(self, session: SessionId, layers: LayerRange) -> None:
@@ -545,9 +533,6 @@ class HashEngine:
 
     async def aclose(self) -> None:
         self._closed = True
-        self._waiting.clear()
+        for job in (*self._waiting, *self._batch):
+            job.finish(EngineFailed("the engine was closed"))
         await trio.lowlevel.checkpoint()
-
-
-def _nothing() -> None:
-    """What is done already cannot be withdrawn."""

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 import trio
 
 from meshd.errors import MeshdError
-from meshd.inference.engine import Engine, EngineHealth
+from meshd.inference.engine import Engine, EngineHealth, Ran, Run
 from meshd.vocabulary import LayerRange, Loading
 
 FIRST_PAUSE_S: Final = 0.5
@@ -26,6 +26,20 @@ LAST_PAUSE_S: Final = 30.0
 STEADY_S: Final = 60.0
 WATCH_S: Final = 0.1
 HANGS_S: Final = 120.0
+
+
+async def compute(engine: Engine, run: Run) -> Ran:
+    """Submit a run and wait for it. Raises the engine's error; cancelling withdraws the run."""
+    results, answer = trio.open_memory_channel[Ran | MeshdError](1)
+    withdraw = engine.submit(run, results.send_nowait)
+    try:
+        result = await answer.receive()
+    except trio.Cancelled:
+        withdraw()
+        raise
+    if isinstance(result, MeshdError):
+        raise result
+    return result
 
 
 class Loader(Protocol):
@@ -71,7 +85,7 @@ class NoObserver:
 
 @dataclass(frozen=True, slots=True)
 class StageState:
-    """What the keeper shows: ``state`` is observer, loading, proving, ready or failed. ``layers`` are those that serve."""
+    """What the supervisor shows: ``state`` is observer, loading, proving, ready or failed. ``layers`` are those that serve."""
 
     state: str
     reason: str = ""

@@ -6,37 +6,25 @@ Nothing is kept: a scrape costs one walk over what the parts show, and a node th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
 
+import trio
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from meshd.api import views
-from meshd.inference.engine import Engine
+from meshd.api.app import App
+from meshd.api.node import ApiNode
+from meshd.gossip.service import GossipService
 from meshd.vocabulary import MB, NodeStatus
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sources:
-    """Where to look. ``traffic``, ``rejected`` and ``send_errors`` are gossip's, ``chain`` the chain's counters."""
-
-    view: Callable[[], views.View]
-    engine: Callable[[], Engine | None]
-    in_flight: Callable[[], int]
-    tasks: Callable[[], int]
-    traffic: Callable[[], Mapping[str, int]]
-    rejected: Callable[[], Mapping[str, int]]
-    send_errors: Callable[[], Mapping[str, int]]
-    chain: Callable[[], Mapping[str, int]]
-
-
 class RoomCollector(Collector):
-    """Register it: ``registry.register(RoomCollector(sources))``."""
+    """A Prometheus collector that reads the node's state at each scrape."""
 
-    def __init__(self, sources: Sources) -> None:
-        self._sources = sources
+    def __init__(self, node: ApiNode, app: App, gossip: GossipService) -> None:
+        self._this, self._app, self._udp = node, app, gossip
 
     def describe(self) -> Iterable[Metric]:
         """Nothing in advance: the registry would otherwise collect at registration, before the parts are there."""
@@ -51,7 +39,7 @@ class RoomCollector(Collector):
         yield from self._chain()
 
     def _node(self) -> Iterable[Metric]:
-        directory, facts, spec = self._sources.view()
+        directory, facts, spec = self._this.directory(), self._this.facts(), self._this.spec()
         me = directory.me
         info = {
             "node_id": directory.self_id,
@@ -69,8 +57,10 @@ class RoomCollector(Collector):
         yield state
         health = facts.health
         yield _gauge("meshd_uptime_seconds", "Since this daemon started.", facts.uptime_s)
-        yield _gauge("meshd_requests_in_flight", "Requests owned or passed on now.", self._sources.in_flight())
-        yield _gauge("meshd_tasks", "Tasks of the daemon's event loop.", self._sources.tasks())
+        yield _gauge("meshd_requests_in_flight", "Requests owned or passed on now.", self._app.in_flight)
+        yield _gauge(
+            "meshd_tasks", "Tasks of the daemon's event loop.", trio.lowlevel.current_statistics().tasks_living
+        )
         yield _gauge("meshd_memory_available_bytes", "Memory this device has free.", health.ram_free_mb * MB)
         yield _gauge(
             "meshd_node_jammed", "1 while this device is too busy, hot, full or empty to be given work.", health.jammed
@@ -84,7 +74,7 @@ class RoomCollector(Collector):
             yield _gauge("meshd_temperature_celsius", "The hottest sensor of the processor.", health.temp_c)
 
     def _engine(self) -> Iterable[Metric]:
-        engine = self._sources.engine()
+        engine = self._this.engine()
         if engine is None:
             return
         health = engine.health()
@@ -96,7 +86,7 @@ class RoomCollector(Collector):
         yield _gauge("meshd_kv_capacity_bytes", "What KV and boundary logs may take.", health.kv_total_bytes)
 
     def _room(self) -> Iterable[Metric]:
-        directory, facts, spec = self._sources.view()
+        directory, facts, spec = self._this.directory(), self._this.facts(), self._this.spec()
         hive = views.hive_of(directory, facts, views.room_digest(directory, spec), spec)
         gone = sum(len(gap) for gap in hive.missing)
         yield _gauge("meshd_layers", "Layers of the room's model.", hive.num_layers)
@@ -124,14 +114,14 @@ class RoomCollector(Collector):
             "sent_bytes": ("meshd_gossip_sent_bytes", "Bytes of datagrams sent."),
             "received_bytes": ("meshd_gossip_received_bytes", "Bytes of datagrams received."),
         }
-        traffic = self._sources.traffic()
+        traffic = self._udp.traffic
         for key, (name, text) in told.items():
             yield CounterMetricFamily(name, text, value=traffic[key])
         yield _counters(
-            "meshd_gossip_packets_rejected", "Datagrams that were not ours to read.", "reason", self._sources.rejected()
+            "meshd_gossip_packets_rejected", "Datagrams that were not ours to read.", "reason", self._udp.rejected
         )
         yield _counters(
-            "meshd_gossip_send_errors", "Datagrams the system did not take.", "error", self._sources.send_errors()
+            "meshd_gossip_send_errors", "Datagrams the system did not take.", "error", self._udp.send_errors
         )
 
     def _chain(self) -> Iterable[Metric]:
@@ -141,7 +131,7 @@ class RoomCollector(Collector):
             "recoveries": ("meshd_recoveries", "Stages replaced in answers that went on."),
             "replayed_tokens": ("meshd_replayed_tokens", "Positions computed again by replacements."),
         }
-        counters = self._sources.chain()
+        counters = self._this.facts().counters
         for key, (name, text) in told.items():
             yield CounterMetricFamily(name, text, value=counters.get(key, 0))
 

@@ -9,13 +9,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
+import trio
 from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector, disable_created_metrics
+
+from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Tokens
+from meshd.errors import MeshdError
+from meshd.inference.engine import Ran, Run
 
 _SHORT_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 _TOKEN_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _FIRST_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _ANSWER_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0)
 _STALL_S: Final = (0.01, 0.025, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0)
+_MS: Final = 0.001
 _BATCH: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
@@ -103,3 +109,47 @@ class Instruments:
             self.suspicions.inc()
         elif name in ("admit", "quarantine"):
             self.admissions.labels(name).inc()
+
+    def step(self, run: Run, ran: Ran | MeshdError) -> None:
+        """A subscriber of the chain's steps. Positions within the prompt count as prefill, also when they are replayed."""
+        if isinstance(ran, MeshdError):
+            self.refused.labels(ran.code).inc()
+            return
+        prefill = max(0, min(run.start + run.n, run.prompt_len) - run.start)
+        for counter, rows in ((self.prefill, prefill), (self.decode, run.n - prefill)):
+            if rows:
+                counter.inc(rows * len(run.layers))
+        self.hop_compute_s.observe(ran.compute_ms * _MS)
+        self.hop_queue_s.observe(ran.queue_ms * _MS)
+        self.batch_sessions.observe(ran.batch)
+
+    def request(self, request: GenerationRequest, events: Observed) -> None:
+        """A subscriber of the chain's requests."""
+        self.prompt_tokens.inc(len(request.prompt))
+        events.subscribe(_RequestTimer(self).take)
+
+
+class _RequestTimer:
+    def __init__(self, instruments: Instruments) -> None:
+        self._instruments = instruments
+        self._began = self._last = trio.current_time()
+        self._first = True
+
+    def take(self, event: Event | Closed) -> None:
+        instruments, now = self._instruments, trio.current_time()
+        match event:
+            case Tokens(choices) if choices:
+                if self._first:
+                    instruments.first_token_s.observe(now - self._began)
+                for _ in choices[self._first :]:  # tokens that came together share the wait
+                    instruments.inter_token_s.observe((now - self._last) / len(choices))
+                instruments.answer_tokens.inc(len(choices))
+                self._last, self._first = now, False
+            case Finished():
+                for hop in event.route:
+                    instruments.hop_wire_s.observe(hop.wire_ms * _MS)
+                for recovery in event.recoveries:
+                    instruments.stall_s.labels(recovery.reason).observe(recovery.stall_ms * _MS)
+            case Closed(outcome):
+                instruments.requests.labels(outcome).inc()
+                instruments.request_s.observe(now - self._began)

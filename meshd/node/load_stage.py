@@ -5,6 +5,7 @@ Owns the arithmetic between the capacity given to meshd and what a worker may ta
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -14,7 +15,7 @@ from typing import Final
 import trio
 
 from meshd.config import Config
-from meshd.directory import Directory
+from meshd.directory import Directory, Roster
 from meshd.election.capacity import check_fit, weight_budget
 from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
@@ -91,6 +92,11 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 MOST_CUTS: Final = 3
 
 
+def log_worker_line(line: str) -> None:
+    """Log a line from the stderr of a worker process."""
+    logging.getLogger("meshd.daemon").info("worker: %s", line)
+
+
 def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
     """The election's numbers as this node was told them, and as the model allows."""
     return ElectionSettings(
@@ -121,26 +127,18 @@ class StageLoader:
     def __init__(
         self,
         config: Config,
-        served: Callable[[], LocalModel | None],
-        placement: Callable[[], Placement],
+        local: LocalModel,
+        placement: Placement,
         nursery: trio.Nursery,
         *,
-        log: Callable[[str], None],
         weights: Weights,
-        directory: Callable[[], Directory],
+        roster: Roster,
     ) -> None:
-        self._config = config
-        self._served = served
-        self._placement = placement
-        self._nursery = nursery
-        self._log = log
-        self._weights = weights
-        self._directory = directory
+        self._config, self._local, self._placement = config, local, placement
+        self._nursery, self._weights, self._roster = nursery, weights, roster
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
-        served, placement = self._served(), self._placement()
-        if served is None:
-            raise ModelRefused("there is no model to load")
+        served, placement = self._local, self._placement
         settings = election_settings(self._config, served)
         check_fit(served.spec, layers, placement.capacity_mb, settings)
         kv_bytes = math.floor(placement.capacity_mb * MB) - weight_budget(placement.capacity_mb, settings)
@@ -168,7 +166,7 @@ class StageLoader:
             served.spec,
             layers,
             generation=generation,
-            log=self._log,
+            log=log_worker_line,
             options=WorkerOptions(
                 dtype=served.spec.dtype,  # what the digest promises, whatever this node's config or the model's says
                 threads=self._config.threads or 0,
@@ -179,7 +177,7 @@ class StageLoader:
                 prefix_bytes=prefix_bytes,
                 prefix_ttl_s=self._config.prefix_cache_ttl,
                 gpu=placement.gpu,
-                cuts=cuts_for(self._directory(), served.spec.digest, layers),
+                cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
             ),
             progress=lambda share: progress("loading", share),
         )

@@ -10,14 +10,14 @@ from typing import Final
 import trio
 
 from meshd.identity.state_folder import write_whole
-from meshd.routing.bandit import BanditPlanner
+from meshd.routing.planner import Planner
 
 FILE: Final = "routes.json"
 EVERY_S: Final = 60.0
 MAX_BYTES: Final = 1 << 20
 
 
-async def remember_routes(planner: BanditPlanner, state: Path) -> None:
+async def remember_routes(planner: Planner, state: Path) -> None:
     """Run until cancelled. A damaged or missing file is an empty one; a disk that refuses loses statistics, nothing else."""
     path = state / FILE
     with contextlib.suppress(OSError, ValueError):
@@ -32,7 +32,7 @@ async def remember_routes(planner: BanditPlanner, state: Path) -> None:
         _save(path, _text(planner))
 
 
-def _text(planner: BanditPlanner) -> bytes:
+def _text(planner: Planner) -> bytes:
     return json.dumps(planner.dump(trio.current_time())).encode()
 
 

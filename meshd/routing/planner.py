@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from meshd.directory import Directory
 from meshd.vocabulary import LayerRange, NodeId, Route
@@ -54,4 +54,16 @@ class Planner(Protocol):
 
     def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
         """What came of it: ``ran`` is the route that really produced the tokens."""
+        ...
+
+    def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:
+        """The body of ``/v1/routing``. ``names`` are model names by digest."""
+        ...
+
+    def dump(self, now: float) -> dict[str, Any]:
+        """What the planner has learned, as plain data for the state folder."""
+        ...
+
+    def load(self, data: object, now: float) -> None:
+        """Take over the dump of an earlier run, which may be damaged."""
         ...

@@ -11,15 +11,16 @@ Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 import trio
 from msgspec import structs
 
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, Roster
 from meshd.errors import BadFrame, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
+from meshd.eventlog import EventLog
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
@@ -40,7 +41,6 @@ NEIGHBOURS: Final = 4  # asked at once
 OFFER_S: Final = 10.0
 
 Progress = Callable[[float], None]
-OnEvent = Callable[[str, Mapping[str, Any]], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,18 +55,8 @@ class _Found:
 class Fetcher:
     """See the module. One fetch at a time; a second one waits."""
 
-    def __init__(
-        self,
-        store: ModelStore,
-        links: Links,
-        *,
-        directory: Callable[[], Directory],
-        on_event: OnEvent = lambda _name, _fields: None,
-    ) -> None:
-        self._store = store
-        self._links = links
-        self._directory = directory
-        self._on_event = on_event
+    def __init__(self, roster: Roster, log: EventLog, links: Links, store: ModelStore) -> None:
+        self._roster, self._log, self._links, self._store = roster, log, links, store
         self._one_at_a_time = trio.Lock()
         self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
         self.received_bytes = 0
@@ -122,7 +112,7 @@ class Fetcher:
 
     async def _offers(self, digest: str) -> list[tuple[NodeId, ShareOffer]]:
         """What the nearest neighbours say they have. Raises ModelNotFound when none has anything."""
-        trusted = [m for m in holders(self._directory(), digest) if self.barred.get(m.node_id) != m.advert.epoch]
+        trusted = [m for m in holders(self._roster.directory, digest) if self.barred.get(m.node_id) != m.advert.epoch]
         asked = trusted[: 2 * NEIGHBOURS]
         answers: dict[NodeId, ShareOffer] = {}
 
@@ -253,14 +243,12 @@ class Fetcher:
         return found.manifest.spec.digest
 
     def _bar(self, node: NodeId, reason: str) -> None:
-        directory = self._directory()
+        directory = self._roster.directory
         member = directory.get(node)
         if member is not None:
             self.barred[node] = member.advert.epoch
         label = directory.label(node)
-        self._on_event(
-            "liar", {"text": f"{label} gave wrong bytes: {reason}", "peer": node, "peer_name": label, "reason": reason}
-        )
+        self._log.emit("liar", text=f"{label} gave wrong bytes: {reason}", peer=node, peer_name=label, reason=reason)
 
 
 def holders(directory: Directory, digest: str) -> list[Member]:

@@ -23,7 +23,6 @@ from meshd.models.checkpoint import NAME_CAP
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
-PREFIX: Final = "models."
 PIECE_BYTES: Final = 256 << 10
 PART_TENSORS_CAP: Final = 128
 _PART_BODY_CAP: Final = 256 << 10

@@ -7,18 +7,19 @@ meanwhile ends its streams with an error. Errors reach the neighbour through its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 import trio
 
 from meshd.errors import Busy, ModelNotFound
+from meshd.inference.served import ServedModel
 from meshd.links.interface import Message, Stream
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
 from meshd.models.manifest import MANIFEST_FILE, format_of
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.store import ModelStore, StoredModel
 from meshd.sharing.messages import (
     PIECE_BYTES,
     FilePiece,
@@ -47,7 +48,7 @@ class _Shelf:
 class ShareServer:
     """Answers streams whose kind begins with ``models.``. ``served`` tells of the rehearsal model."""
 
-    def __init__(self, store: ModelStore, served: Callable[[], LocalModel | None]) -> None:
+    def __init__(self, store: ModelStore, served: ServedModel) -> None:
         self._store = store
         self._served = served
         self._places = trio.CapacityLimiter(STREAMS)
@@ -72,7 +73,7 @@ class ShareServer:
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
-        served = self._served()
+        served = self._served.local
         if served is not None and served.rehearsal is not None and served.spec.digest == digest:
             model = served.rehearsal
             return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")

@@ -13,7 +13,7 @@ import numpy as np
 import trio
 
 from meshd.dtypes import wire_dtype
-from meshd.errors import NeedRows
+from meshd.errors import MeshdError, NeedRows
 from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run
 from meshd.inference.worker.sampling import draw
 from meshd.inference.worker.stage import Array, Item, Stage, ids_untrusted, residual_untrusted, row_bytes
@@ -33,8 +33,15 @@ class StageEngine:
     def health(self) -> EngineHealth:
         return EngineHealth(sessions=len(self._sessions))
 
-    async def run(self, run: Run) -> Ran:
-        await trio.lowlevel.checkpoint()
+    def submit(self, run, settle):
+        try:
+            result = self._run(run)
+        except MeshdError as error:
+            result = error
+        settle(result)
+        return lambda: None
+
+    def _run(self, run: Run) -> Ran:
         states = self._sessions.get(run.session)
         if states is None or (run.start == 0 and self._fault != "stale"):
             stale = self._left if self._fault == "stale" else None

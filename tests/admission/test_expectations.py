@@ -17,6 +17,7 @@ from meshd.admission.qspec import RecordedModel, RehearsalModel
 from meshd.admission.service import ASK_AGAIN_S, Expectations
 from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
+from meshd.inference.served import ServedModel
 from meshd.models.pull import pull
 from meshd.models.qspec import QspecWriter, golden_prompts
 from meshd.models.store import LocalModel, ModelStore, StoredModel
@@ -49,7 +50,7 @@ class Node:
         self._neighbour_has = neighbour_has
         served = LocalModel(model.spec, model.path)
         store = ModelStore(model.path.parent)
-        self.expected = Expectations(store, lambda: served, self.bring, self.log.append)
+        self.expected = Expectations(store, ServedModel(served), self.bring, self.log.append)
 
     async def bring(self, digest: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -64,7 +65,7 @@ def test_the_rehearsal_model_is_computed(tmp_path: Path) -> None:
         raise AssertionError("asked for a qspec")
 
     served = LocalModel(SPEC, rehearsal=MODEL)
-    expected = trio.run(Expectations(ModelStore.under(tmp_path), lambda: served, nobody, print), SPEC.digest)
+    expected = trio.run(Expectations(ModelStore.under(tmp_path), ServedModel(served), nobody, print), SPEC.digest)
     assert isinstance(expected, RehearsalModel)
 
 

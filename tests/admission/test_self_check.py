@@ -15,6 +15,7 @@ from meshd.admission.service import Expectations
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import HashEngine, HashStage
+from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import LayerRange, NodeId
 from tests.admission.room import MODEL, SPEC, FaultyStage, engine_of, run
@@ -24,7 +25,7 @@ LAYERS = LayerRange(4, 12)
 
 
 class Node:
-    """A loader whose engines have ``stage``, and what the keeper was told."""
+    """A loader whose engines have ``stage``, and what the supervisor was told."""
 
     def __init__(
         self, state: Path, stage: HashStage | None = None, *, served: bool = True, enabled: bool = True
@@ -34,7 +35,7 @@ class Node:
         self.engines: list[HashEngine] = []
         self._stage = stage
         model = LocalModel(SPEC, rehearsal=MODEL) if served else None
-        expectations = Expectations(ModelStore.under(state), lambda: model, self.bring, self.log.append)
+        expectations = Expectations(ModelStore.under(state), ServedModel(model), self.bring, self.log.append)
         self._load = ProvingLoader(self.make, ME, expectations, enabled=enabled, rng=Random(1), log=self.log.append)
 
     async def bring(self, digest: str) -> None:

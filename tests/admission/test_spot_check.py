@@ -10,11 +10,8 @@ import trio.testing
 
 from meshd.admission import spot_check
 from meshd.admission.spot_check import SpotChecker
-from meshd.chain.request import GenerationRequest
-from meshd.node.spot_checked import SpotChecked
 from meshd.vocabulary import Hop, LayerRange, Route
 from tests.admission.room import FaultyStage, Room, RoomNode, engine_of, node, run, until
-from tests.fakes.chain import ROUTE, FakeChain
 
 HALF = (LayerRange(0, 6), LayerRange(6, 12))
 IDS = list(b"The capital of France is")
@@ -156,20 +153,3 @@ def test_about_one_in_a_hundred_is_checked_and_a_full_queue_drops(monkeypatch: p
             assert eager._put.statistics().current_buffer_used == 2
 
     run(scenario)
-
-
-def test_the_chain_answers_as_it_would_without() -> None:
-    seen: list[tuple[int, ...]] = []
-    chain = FakeChain(ids=(5, 6, 7))
-    checked = SpotChecked(chain, lambda ids, route: seen.append((*ids, len(route))))
-
-    async def scenario() -> None:
-        request = GenerationRequest(prompt=(1, 2, 3), max_tokens=3)
-        async with checked.generate(request) as events:
-            got = [event async for event in events]
-        async with FakeChain(ids=(5, 6, 7)).generate(request) as events:
-            assert [type(event) for event in got] == [type(event) async for event in events]
-        assert chain.running == 0
-
-    run(scenario)
-    assert seen == [(1, 2, 3, len(ROUTE))]

@@ -26,6 +26,7 @@ from meshd.eventlog import EventLog
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.adverts import advert_with
 from tests.fakes.chain import N1, N2, FakeChain
+from tests.fakes.node import FakeNode
 from tests.fakes.text import EOS, VOCAB, ByteText
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
@@ -98,7 +99,7 @@ class Rig:
         async def resume() -> None:
             self.calls.append("resume")
 
-        return ApiNode(
+        return FakeNode(
             chain=self.chain,
             directory=lambda: self.directory,
             facts=lambda: self.facts,

@@ -101,9 +101,9 @@ def test_an_end_token_ends_the_text_but_is_among_the_tokens() -> None:
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("step", [1, 3, 50])
-@pytest.mark.parametrize("stoppable", [False, True])
-def test_a_stop_string_across_tokens_ends_the_answer_there(stream: bool, step: int, stoppable: bool) -> None:
-    rig = Rig(FakeChain(ids("one END two"), step=step, stoppable=stoppable))
+@pytest.mark.parametrize("reports", [False, True])
+def test_a_stop_string_across_tokens_ends_the_answer_there(stream: bool, step: int, reports: bool) -> None:
+    rig = Rig(FakeChain(ids("one END two"), step=step, reports=reports))
     with client(rig) as http:
         response = ask(http, max_tokens=50, stop=["END", "nothing"], stream=stream)
     pieces = [json.loads(event) for event in events_of(response.text)] if stream else [response.json()]
@@ -113,7 +113,7 @@ def test_a_stop_string_across_tokens_ends_the_answer_there(stream: bool, step: i
     if stream:
         assert "".join(piece["text"] for piece in pieces[1:-1]) == "one "
     assert [hop["name"] for hop in answer["route"]] == ["n1", "n2"]
-    assert (rig.chain.stopped, rig.chain.running) == (int(stoppable), 0)
+    assert (rig.chain.stopped, rig.chain.running) == (1, 0)
 
 
 def test_half_a_stop_string_at_the_end_is_text() -> None:

@@ -17,10 +17,13 @@ from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.inference.hash_engine import HashEngine
+from meshd.inference.served import ServedModel
+from meshd.models.store import LocalModel
 from meshd.routing.planner import Planner
 from meshd.vocabulary import Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
+from tests.fakes.services import FakeLog, FakeRoster
 
 LAYERS = 12
 DIGEST = "hash-model"
@@ -113,15 +116,13 @@ class Room:
             )
         links = self.net.join(me)
         service = ChainService(
-            me,
+            FakeRoster(me, lambda: self.directory),
+            FakeLog(self.notices),
             links,
-            engine=lambda: engine,
+            served=ServedModel(LocalModel(spec()), engine=engine),
             planner=self.planner,
-            directory=lambda: self.directory,
-            model=spec,
             rng=random.Random(number * 1000 + epoch),
             max_relayed=self.max_sessions,
-            notice=lambda kind, fields: self.notices.append((kind, fields)),
             drafts=lambda request: self.drafts(request) if self.drafts else NgramDrafts(),
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshd.inference.supervisor import compute
+
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
 from meshd.chain.drafts import NgramDrafts  # noqa: E402
@@ -37,7 +39,7 @@ async def _begin(engines: Sequence[WorkerEngine], request: GenerationRequest, n:
         await engine.open(Opening(session, layers, tenant, pack_ids(list(request.prompt)), 256))
         emit = 0 if layers.end == LAYERS else n
         run = Run(session, layers, start=0, n=n, emit=emit, prompt_len=len(request.prompt), rows=rows)
-        rows = (await engine.run(run)).rows
+        rows = (await compute(engine, run)).rows
         engine.drop(session)
 
 

@@ -16,10 +16,13 @@ from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.inference.engine import Choice
+from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.store import LocalModel
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
+from tests.fakes.services import FakeLog, FakeRoster
 
 OPTIONS = WorkerOptions(threads=1)
 
@@ -68,12 +71,11 @@ class WorkerRoom:
         for node, engine in zip(self._nodes, self.engines, strict=True):
             links = self.net.join(node)
             service = ChainService(
-                node,
+                FakeRoster(node, lambda: self._directory),
+                FakeLog([]),
                 links,
-                engine=lambda engine=engine: engine,  # type: ignore[misc]  # bound now
+                served=ServedModel(LocalModel(self._spec), engine=engine),
                 planner=self._planner,
-                directory=lambda: self._directory,
-                model=lambda: self._spec,
                 rng=random.Random(node),
                 drafts=self._new_drafts,
             )

@@ -24,6 +24,7 @@ from meshd.links.interface import Links, Message
 from meshd.models.hash_model import parse_hash_model
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 from tests.election.specs import advert, node
+from tests.fakes.services import FakeRoster
 
 
 def test_who_is_never_asked_does_not_keep_a_range_from_others() -> None:
@@ -87,7 +88,7 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
             await trio.sleep(0.1)
 
     async def main() -> None:
-        keeper = EngineSupervisor(start, lambda: None)
+        supervisor = EngineSupervisor(start, lambda: None)
         adverts = [advert(1, 700, digest=MODEL.digest)]
         adverts += [advert(n, 200, (0, 15), digest=MODEL.digest) for n in (2, 3)]
         tail = advert(4, 200, (15, 30), digest=MODEL.digest)
@@ -95,30 +96,28 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
             Directory(node(1)).replace([Member(a, admitted=True) for a in seen]) for seen in (adverts, [*adverts, tail])
         ]
         electing = ElectionService(
-            node(1),
-            MODEL.spec,
-            ElectionSettings(lane_fraction=0.0, kv_reserve=0.7),
+            FakeRoster(node(1), lambda: rooms[-1]),
+            EventLog(node(1), "n1", out=io.StringIO()),
+            cast("Links", Nowhere()),
+            spec=MODEL.spec,
+            settings=ElectionSettings(lane_fraction=0.0, kv_reserve=0.7),
             epoch=1,
             pinned=None,
             resume=LOW,
-            keeper=keeper,
-            links=cast("Links", Nowhere()),
-            directory=lambda: rooms[-1],
-            log=EventLog(node(1), "n1", out=io.StringIO()),
-            on_claim=lambda: None,
+            supervisor=supervisor,
             remember=remember,
         )
         with trio.fail_after(600.0):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(keeper.run)
+                nursery.start_soon(supervisor.run)
                 nursery.start_soon(electing.run)
-                await until(lambda: keeper.held.layers == LOW)
+                await until(lambda: supervisor.held.layers == LOW)
                 rooms.pop()
-                await until(lambda: keeper.held.layers == LOW and keeper.held.loading is not None)
+                await until(lambda: supervisor.held.layers == LOW and supervisor.held.loading is not None)
                 await until(lambda: written == [LOW])
                 started[0].dead = True
-                await until(lambda: keeper.held.state == "ready" and keeper.held.layers != LOW)
-                await until(lambda: written == [LOW, keeper.held.layers])
+                await until(lambda: supervisor.held.state == "ready" and supervisor.held.layers != LOW)
+                await until(lambda: written == [LOW, supervisor.held.layers])
                 nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -159,33 +158,31 @@ def test_a_promise_is_judged_by_the_room_as_it_is_when_it_comes() -> None:
     log.subscribe(lambda event: said.append(str(event.get("text", ""))))
 
     async def main() -> None:
-        keeper = EngineSupervisor(start, lambda: None)
+        supervisor = EngineSupervisor(start, lambda: None)
         adverts = [advert(1, 200, digest=MODEL.digest)]
         adverts.append(advert(2, 200, (0, 15), digest=MODEL.digest))
         whole = [*adverts, *(advert(n, 200, (15, 30), digest=MODEL.digest) for n in (3, 4))]
         rooms.append(Directory(node(1)).replace([Member(a, admitted=True) for a in whole]))
         electing = ElectionService(
-            node(1),
-            MODEL.spec,
-            ElectionSettings(),
+            FakeRoster(node(1), lambda: rooms[-1]),
+            log,
+            cast("Links", peer),
+            spec=MODEL.spec,
+            settings=ElectionSettings(),
             epoch=1,
             pinned=None,
             resume=LOW,
-            keeper=keeper,
-            links=cast("Links", peer),
-            directory=lambda: rooms[-1],
-            log=log,
-            on_claim=lambda: None,
+            supervisor=supervisor,
             remember=lambda _layers: None,
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.run)
+            nursery.start_soon(supervisor.run)
             nursery.start_soon(electing.run)
             await trio.sleep(10.0)
-            assert keeper.held.layers == LOW
+            assert supervisor.held.layers == LOW
             rooms.append(Directory(node(1)).replace([Member(a, admitted=True) for a in adverts]))
             await trio.sleep(120.0)
-            assert keeper.held.layers == LOW
+            assert supervisor.held.layers == LOW
             nursery.cancel_scope.cancel()
 
     peer = Peer()

@@ -42,7 +42,7 @@ class FakeChain:
     hold_at: int | None = None
     release: trio.Event = field(default_factory=trio.Event)
     recoveries: tuple[Recovery, ...] = ()
-    stoppable: bool = True
+    reports: bool = True  # after a stop
     requests: list[GenerationRequest] = field(default_factory=list)
     running: int = 0
     stopped: int = 0
@@ -55,7 +55,7 @@ class FakeChain:
             await trio.lowlevel.checkpoint()
             if self.error is not None and self.error_at is None:
                 raise self.error
-            yield _StoppableEvents(self, request) if self.stoppable else _Events(self, request)
+            yield _Events(self, request)
         finally:
             self.running -= 1
 
@@ -116,8 +116,7 @@ class _Events:
         hops = (HopReport(N1, ROUTE[0].layers, 8.123, 0.4, 2), HopReport(N2, ROUTE[1].layers, 9.0, 0.5, 2))
         return Finished(self.reason, hops, USE, self.chain.recoveries, Timings(31.0, 62.0, 32.1), cached_tokens=2)
 
-
-class _StoppableEvents(_Events):
     def stop(self) -> None:
         self.reason = "stop"
+        self.finished = not self.chain.reports
         self.chain.stopped += 1

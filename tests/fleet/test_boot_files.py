@@ -79,14 +79,14 @@ def until(condition: Callable[[], object]) -> None:
 
 
 def test_a_daemon_that_dies_is_started_again_and_one_that_is_told_to_stop_is_not(home: Path) -> None:
-    keeper = subprocess.Popen([home / "run"])
+    supervisor = subprocess.Popen([home / "run"])
     until(lambda: len(pids(home)) == 1)
-    second = subprocess.run([home / "run"], timeout=60, check=False)  # a second keeper has nothing to do
+    second = subprocess.run([home / "run"], timeout=60, check=False)  # a second supervisor has nothing to do
     assert second.returncode == 0
     os.kill(pids(home)[0], signal.SIGKILL)
     until(lambda: len(pids(home)) == 2)
-    keeper.terminate()
-    assert keeper.wait(timeout=60) == 0
+    supervisor.terminate()
+    assert supervisor.wait(timeout=60) == 0
     assert not Path(f"/proc/{pids(home)[1]}").exists()
     assert not (home / "run.pid").exists()
     assert len(pids(home)) == 2
@@ -103,10 +103,10 @@ def test_the_log_of_a_daemon_that_never_ends_is_kept_short(home: Path) -> None:
     (home / "run").write_text(script)
     daemon = (home / "meshd").read_text()
     (home / "meshd").write_text(daemon.replace("while :", "head -c 10000001 /dev/zero; echo on\nwhile :"))
-    keeper = subprocess.Popen([home / "run"])
+    supervisor = subprocess.Popen([home / "run"])
     log = home / "log"
     until(lambda: (home / "log.1").exists() and log.stat().st_size < 10_000_000)
     assert len(pids(home)) == 1
-    keeper.terminate()
-    assert keeper.wait(timeout=60) == 0
+    supervisor.terminate()
+    assert supervisor.wait(timeout=60) == 0
     assert (log.stat().st_size, (home / "log.1").stat().st_size) == (0, 10_000_004)

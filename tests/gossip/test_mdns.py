@@ -7,7 +7,8 @@ import gc
 import io
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 
 import pytest
 import trio
@@ -23,14 +24,11 @@ PATIENCE_S = 20.0
 HERE, THERE = Endpoint("127.0.0.1", 41001), Endpoint("127.0.0.1", 41002)
 
 
-def find(node: str, own: Endpoint, found: Callable[[Sequence[Endpoint]], None]) -> MdnsChannel:
-    return MdnsChannel(
-        ME if node == "me" else OTHER,
-        addresses=lambda: (own,),
-        bound=own,
-        found=found,
-        gone=lambda _: None,
-    )
+def find(node: str, own: Endpoint, found, gone=lambda _: None) -> MdnsChannel:
+    channel = MdnsChannel(ME if node == "me" else OTHER, own)
+    channel.announce((own,))
+    channel.run = partial(channel.run, found, gone)
+    return channel
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -43,8 +41,7 @@ def test_two_nodes_hear_each_other_and_a_goodbye() -> None:
     async def main() -> None:
         heard: list[Endpoint] = []
         gone: list[Endpoint] = []
-        me = find("me", HERE, heard.extend)
-        me._gone = gone.extend
+        me = find("me", HERE, heard.extend, gone.extend)
         other = find("other", THERE, lambda _: None)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(me.run)
@@ -99,7 +96,7 @@ def test_an_end_that_fails_is_logged_and_the_next_session_begins(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(me.run)
             await until(lambda: me.state == "on, no peers heard")
-            me.readdress()
+            me.announce((HERE,))
             await until(lambda: len(failures) == 1)
             await until(lambda: me.state == "on, no peers heard")
             nursery.cancel_scope.cancel()

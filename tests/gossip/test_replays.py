@@ -50,9 +50,9 @@ def test_ten_thousand_sealed_replays_are_all_refused() -> None:
     for data in sealed:
         opener.open_untrusted(data)
     for data in itertools.islice(itertools.cycle(sealed), REPLAYS):
-        with pytest.raises(RejectedDatagram):
+        with pytest.raises(RejectedDatagram) as refused:
             opener.open_untrusted(data)
-    assert opener.rejected == {"replayed": REPLAYS}
+        assert refused.value.reason == "replayed"
 
 
 def echo(net: Recording) -> None:

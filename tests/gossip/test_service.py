@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import io
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -14,15 +15,15 @@ from typing import Any
 import pytest
 import trio
 
-from meshd.directory import Member
+from meshd.directory import Member, Roster
 from meshd.errors import LocalError
+from meshd.eventlog import EventLog
 from meshd.gossip import seeds, transport
-from meshd.gossip.service import STREAM_KINDS, GossipOptions, GossipService
+from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.gossip.transport import UdpSocket
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import NodeKey, Signer, verify_untrusted
-from meshd.identity.sealed import Opener, Sealer
+from meshd.identity.node_key import Identity, NodeKey
 from meshd.links.handshake import LinkTls
 from meshd.links.pool import LinkPool, listen
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
@@ -64,30 +65,30 @@ class Device:
         listeners = await listen(LOOPBACK)
         self.endpoint = Endpoint("127.0.0.1", listeners[0].socket.getsockname()[1])
         sockets = [wrap(sock) for sock in transport.bind(self.endpoint)]
-        service = self.service = GossipService(
-            Advert(self.node_id, self.name, self.epoch, 0, (self.endpoint,)),
-            PRESETS["test"],
-            sockets=sockets,
-            bound=self.endpoint,
-            sealer=Sealer(RING, self.node_id, boot),
-            opener=Opener(RING),
-            boot=boot,
-            sign=Signer(self.key),
-            verify=verify_untrusted,
-            options=options,
-            on_change=self._change,
-            on_event=lambda name, fields: self.events.append((name, fields)),
-            rng=Random(self.name),
-        )
+        roster, log = Roster(self.node_id), EventLog(self.node_id, self.name, out=io.StringIO())
+        roster.changed.subscribe(lambda directory: self._change(directory.members.values()))
+        log.subscribe(lambda event: self.events.append((event["ev"], event)))
         pool = LinkPool(
             self.node_id,
             security=LinkTls(self.key, RING),
             say_hello=dict,
             on_hello=lambda *_: None,
-            addresses=service.addresses_of,
+            addresses=lambda node: self.service.addresses_of(node),  # noqa: PLW0108  # made below
             on_lost=lambda *_: None,
         )
-        service.links = pool
+        service = self.service = GossipService(
+            roster,
+            log,
+            pool,
+            identity=Identity(self.key, self.epoch, boot),
+            ring=RING,
+            advert=Advert(self.node_id, self.name, self.epoch, 0, (self.endpoint,)),
+            settings=PRESETS["test"],
+            sockets=sockets,
+            bound=self.endpoint,
+            options=options,
+            rng=Random(self.name),
+        )
         with self.scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(pool.run, listeners)
@@ -97,7 +98,7 @@ class Device:
 
     async def _serve(self, pool: LinkPool, service: GossipService, nursery: trio.Nursery) -> None:
         async for peer, first, stream in pool.inbound():
-            assert first.kind in STREAM_KINDS
+            assert first.kind.startswith("gossip.")
             nursery.start_soon(service.serve, peer, first, stream)
 
     def _change(self, members: list[Member]) -> None:
@@ -138,7 +139,7 @@ async def room(*devices: Device, **kwargs: Any) -> AsyncIterator[trio.Nursery]:
 
 
 async def start(nursery: trio.Nursery, device: Device, join: tuple[Endpoint, ...], **kwargs: Any) -> None:
-    options = GossipOptions(join=join, mdns=False)
+    options = GossipOptions(join=join)
     kwargs.setdefault("options", options)
     await nursery.start(lambda task_status: device.run(**kwargs, task_status=task_status))
 
@@ -271,7 +272,7 @@ def test_remembered_peers_are_tried_at_the_next_start(tmp_path: Path) -> None:
         async with room(a) as nursery:
             path = tmp_path / "peers.json"
             seeds.write_peers(path, [a.endpoint])
-            await start(nursery, b, (), options=GossipOptions(mdns=False, remembered=path))
+            await start(nursery, b, (), options=GossipOptions(remembered=path))
             await b.until(lambda: b.sees(a, NodeStatus.ALIVE))
             assert b.members[a.node_id].via == "remembered"
             nursery.cancel_scope.cancel()
@@ -330,3 +331,32 @@ def test_a_taken_port_is_refused_with_the_flag() -> None:
         port = held.getsockname()[1]
         with pytest.raises(LocalError, match=r"in use by another program.*--mesh"):
             transport.bind(Endpoint("127.0.0.1", port))
+
+
+def test_two_members_of_one_name_are_told_apart_in_the_event_that_makes_them_two() -> None:
+    async def main() -> None:
+        a, first, second = Device("a"), Device("mini"), Device("mini")
+        async with room(a, first) as nursery:
+            await start(nursery, second, (a.endpoint,))
+            await a.until_sees(second, NodeStatus.ALIVE)
+        assert [event["name"] for name, event in a.events if name == "join"] == ["mini", f"mini~{second.node_id[:4]}"]
+
+    trio.run(main)
+
+
+def test_any_discovery_channel_leads_to_a_member() -> None:
+    async def main() -> None:
+        a, b, announced = Device("a"), Device("b"), []
+
+        class Channel:
+            announce = announced.append
+
+            async def run(self, found, _gone):
+                found([a.endpoint])
+
+        async with room(a) as nursery:
+            await start(nursery, b, (), options=GossipOptions(channels={"pigeon": Channel()}))
+            await b.until_sees(a, NodeStatus.ALIVE)
+        assert (b.members[a.node_id].via, announced) == ("pigeon", [(b.endpoint,)])
+
+    trio.run(main)

@@ -12,12 +12,12 @@ import pytest
 import trio
 import trio.testing
 
-from meshd import daemon as module
-from meshd.daemon import Daemon
 from meshd.errors import StateError
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.node.links import watch_key
+from meshd.node import network as module
+from meshd.node.network import Network, watch_key
+from meshd.signals import Signal
 
 
 def ring(number: int) -> KeyRing:
@@ -33,14 +33,13 @@ class Parts:
         self.used: dict[str, Any] = {}
         monkeypatch.setattr(module, "LinkTls", self._tls)
         monkeypatch.setattr(module, "guards_of", lambda _config, new: ("guards", new))
-        self.daemon = Daemon.__new__(Daemon)
-        vars(self.daemon).update(
-            config=None,
-            identity=SimpleNamespace(key=None),
-            sealer=SimpleNamespace(rekey=lambda new: self.used.update(sealer=new)),
-            opener=SimpleNamespace(rekey=lambda new: self.used.update(opener=new)),
+        self.network = Network.__new__(Network)
+        vars(self.network).update(
+            _config=None,
+            _identity=SimpleNamespace(key=None),
+            gossip=SimpleNamespace(rekey=lambda new: self.used.update(gossip=new)),
             links=SimpleNamespace(security=None),
-            app=SimpleNamespace(guards=None),
+            rekeyed=Signal(),
             log=SimpleNamespace(emit=lambda _name, *, level="info", text: self.said.append(f"{level} {text}")),
         )
 
@@ -50,8 +49,8 @@ class Parts:
         return ("tls", new)
 
     def all_use(self, new: KeyRing) -> bool:
-        shown: tuple[Any, ...] = (self.daemon.links.security, self.daemon.app.guards, self.daemon.ring)
-        return self.used == {"sealer": new, "opener": new} and shown == (("tls", new), ("guards", new), new)
+        shown: tuple[Any, ...] = (self.network.links.security, self.network.guards, self.network.ring)
+        return self.used == {"gossip": new} and shown == (("tls", new), ("guards", new), new)
 
 
 @asynccontextmanager
@@ -59,9 +58,9 @@ async def watched(monkeypatch: pytest.MonkeyPatch, path: Path, *, written: int =
     """A daemon that uses ``ring(1)`` and watches its file, which holds ``ring(written)`` as it begins to."""
     async with trio.open_nursery() as nursery:
         parts = Parts(monkeypatch)
-        parts.daemon._on_key(ring(1))
+        parts.network._on_key(ring(1))
         mesh_key.save(path, ring(written))
-        nursery.start_soon(watch_key, path, ring(1), parts.daemon._on_key, parts.daemon.log)
+        nursery.start_soon(watch_key, path, ring(1), parts.network._on_key, parts.network.log)
         await trio.testing.wait_all_tasks_blocked()
         yield parts
         nursery.cancel_scope.cancel()

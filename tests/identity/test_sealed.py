@@ -43,7 +43,6 @@ def test_what_is_sealed_opens_once(ring: KeyRing | None) -> None:
         assert len(data) <= MAX_DATAGRAM_BYTES
         assert opener.open_untrusted(data) == (ME, BOOT, payload)
         assert refused(opener, data) == "replayed"
-    assert opener.rejected == {"replayed": 3}
 
 
 def test_a_payload_without_room_is_refused() -> None:
@@ -73,7 +72,6 @@ def test_hundreds_of_mutations_and_the_genuine_ones_between(bursts: int) -> None
                 continue
             pytest.fail("a mutated datagram was accepted")
         opener.open_untrusted(genuine)
-    assert sum(opener.rejected.values()) == 100 * bursts
 
 
 def test_one_forged_counter_does_not_mute_the_sender() -> None:
@@ -126,10 +124,9 @@ def test_the_table_of_runs_is_bounded() -> None:
         (Sealer(KeyRing((B,)), ME, BOOT).seal(b""), "key"),
     ],
 )
-def test_each_refusal_has_its_counter(data: bytes, reason: str) -> None:
+def test_each_refusal_has_its_reason(data: bytes, reason: str) -> None:
     opener = Opener(RING)
     assert refused(opener, data) == reason
-    assert opener.rejected == {reason: 1}
 
 
 def test_a_node_without_a_key_takes_no_sealed_datagram() -> None:

@@ -27,6 +27,7 @@ from meshd.inference.hash_engine import (
     logprob,
     reference,
 )
+from meshd.inference.supervisor import compute
 from meshd.inference.text.text import HashText
 from meshd.inference.worker.sampling import _candidates
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -240,7 +241,7 @@ def test_one_forward_serves_all_who_wait() -> None:
         out: list[Ran] = []
 
         async def one(i: int) -> None:
-            out.append(await engine.run(run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1, 2))))
+            out.append(await compute(engine, run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1, 2))))
 
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -262,7 +263,7 @@ def test_a_cancelled_leader_leaves_the_others_their_turn() -> None:
         out: list[Ran] = []
 
         async def one(i: int) -> None:
-            out.append(await engine.run(run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1))))
+            out.append(await compute(engine, run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1))))
 
         async with trio.open_nursery() as nursery:
             with trio.move_on_after(0.2):
@@ -283,7 +284,7 @@ def test_a_session_that_is_dropped_in_a_forward_of_others_leaves_nothing() -> No
         engine = HashEngine(SPEC, LayerRange(0, 3), step_ms=1000.0)
 
         async def one(i: int) -> None:
-            await engine.run(run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1)))
+            await compute(engine, run(SessionId(f"{i:032x}"), LayerRange(0, 3), 0, ids(1)))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(one, 1)
@@ -316,7 +317,7 @@ def test_closing_fails_who_waits() -> None:
 
         async def one() -> None:
             with pytest.raises(EngineFailed):
-                await engine.run(run(S, LayerRange(0, 3), 0, ids(1)))
+                await compute(engine, run(S, LayerRange(0, 3), 0, ids(1)))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(one)
@@ -360,7 +361,7 @@ def test_who_waits_when_the_engine_closes_hears_of_it() -> None:
 
         async def ask(session: SessionId) -> None:
             with pytest.raises(EngineFailed):
-                await engine.run(run(session, WHOLE, 0, ids(1, 2)))
+                await compute(engine, run(session, WHOLE, 0, ids(1, 2)))
             failed.append(session)
 
         async with trio.open_nursery() as nursery:

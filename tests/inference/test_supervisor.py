@@ -1,4 +1,4 @@
-"""The keeper: LOAD and DROP carried out, crashes noticed, everything reported."""
+"""The supervisor: LOAD and DROP carried out, crashes noticed, everything reported."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Mortal(HashEngine):
 
 @dataclass
 class Bench:
-    """A keeper with everything it says written down."""
+    """A supervisor with everything it says written down."""
 
     said: list[str] = field(default_factory=list)
     refuse: list[LayerRange] = field(default_factory=list)
@@ -69,15 +69,15 @@ class Bench:
 
 
 def kept(story: Callable[[EngineSupervisor, Bench], object], bench: Bench | None = None) -> Bench:
-    """Run a story of (coroutine) steps against a keeper in virtual time."""
+    """Run a story of (coroutine) steps against a supervisor in virtual time."""
     bench = bench or Bench()
 
     async def main() -> None:
-        keeper = EngineSupervisor(bench.start, lambda: None)
-        keeper.report_to(bench)
+        supervisor = EngineSupervisor(bench.start, lambda: None)
+        supervisor.report_to(bench)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keeper.run)
-            await story(keeper, bench)  # type: ignore[misc]  # a coroutine function
+            nursery.start_soon(supervisor.run)
+            await story(supervisor, bench)  # type: ignore[misc]  # a coroutine function
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -85,93 +85,93 @@ def kept(story: Callable[[EngineSupervisor, Bench], object], bench: Bench | None
 
 
 def test_load_then_drop() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert (keeper.held.state, keeper.held.layers, keeper.generation) == ("ready", LOW, 1)
-        keeper.drop(LOW)
+        assert (supervisor.held.state, supervisor.held.layers, supervisor.generation) == ("ready", LOW, 1)
+        supervisor.drop(LOW)
         await trio.sleep(0.05)
-        assert (keeper.held.state, keeper.engine) == ("observer", None)
+        assert (supervisor.held.state, supervisor.engine) == ("observer", None)
 
     bench = kept(story)
     assert bench.said == ["loaded 0..15", "dropped 0..15"]
 
 
 def test_a_load_beside_serves_the_old_range_until_it_is_dropped() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
-        keeper.load(HIGH)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.load(HIGH)
         await trio.sleep(0.05)
         assert bench.said == ["loaded 0..15", "loaded 15..30"]
-        assert keeper.held.layers == LOW
-        keeper.drop(LOW)
+        assert supervisor.held.layers == LOW
+        supervisor.drop(LOW)
         await trio.sleep(0.05)
-        assert keeper.held.layers == HIGH
-        assert keeper.engine is bench.started[1]
+        assert supervisor.held.layers == HIGH
+        assert supervisor.engine is bench.started[1]
 
     kept(story)
 
 
 def test_what_was_loaded_beside_can_be_given_up() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
-        keeper.load(HIGH)
-        keeper.drop(HIGH)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.load(HIGH)
+        supervisor.drop(HIGH)
         await trio.sleep(0.05)
-        assert keeper.held.layers == LOW
+        assert supervisor.held.layers == LOW
 
     kept(story)
 
 
 def test_a_part_of_what_is_loaded_needs_no_load() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
-        keeper.load(INSIDE)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.load(INSIDE)
         await trio.sleep(0.05)
-        assert (keeper.held.layers, len(bench.started)) == (INSIDE, 1)
+        assert (supervisor.held.layers, len(bench.started)) == (INSIDE, 1)
 
     assert kept(story).said == ["loaded 0..15", "loaded 3..9"]
 
 
 def test_a_refused_load_is_shown_and_reported() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert (keeper.held.state, keeper.held.reason) == ("failed", "too large")
+        assert (supervisor.held.state, supervisor.held.reason) == ("failed", "too large")
 
     assert kept(story, Bench(refuse=[LOW])).said == ["failed 0..15: too large"]
 
 
 def test_an_engine_that_dies_is_lost_and_the_next_load_waits_a_little() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(0.05)
         bench.started[0].dead = True
         await trio.sleep(0.2)
-        assert (keeper.held.state, keeper.held.reason) == ("failed", "killed")
+        assert (supervisor.held.state, supervisor.held.reason) == ("failed", "killed")
         began = trio.current_time()
-        keeper.load(LOW)
-        while keeper.held.state != "ready":
+        supervisor.load(LOW)
+        while supervisor.held.state != "ready":
             await trio.sleep(0.01)
         assert trio.current_time() - began >= 0.5
-        assert keeper.generation == 2
+        assert supervisor.generation == 2
 
     assert kept(story).said == ["loaded 0..15", "lost 0..15: killed", "loaded 0..15"]
 
 
 def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(1.0)
         (engine,) = bench.started
         engine.busy_ms = 5.0
         await trio.sleep(HANGS_S - 1.0)
-        assert keeper.engine is engine, "slow is not dead"
+        assert supervisor.engine is engine, "slow is not dead"
         engine._forwards += 1  # the step ends and another begins
         await trio.sleep(HANGS_S - 1.0)
-        assert keeper.engine is engine
+        assert supervisor.engine is engine
         await trio.sleep(2.0)
-        assert keeper.held.state == "failed"
+        assert supervisor.held.state == "failed"
         assert engine.health().alive is False, "closed"
 
     bench = kept(story)
@@ -187,75 +187,75 @@ def test_a_daemon_that_was_stopped_does_not_blame_its_engine(monkeypatch: pytest
     current_time = trio.current_time
     monkeypatch.setattr("meshd.inference.supervisor.trio.current_time", lambda: current_time() + asleep_s)
 
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         nonlocal asleep_s
-        keeper.load(LOW)
+        supervisor.load(LOW)
         await trio.sleep(1.0)
         (engine,) = bench.started
         engine.busy_ms = 600e3
         await trio.sleep(1.0)
         asleep_s = 600.0
         await trio.sleep(1.0)
-        assert keeper.engine is engine
+        assert supervisor.engine is engine
 
     assert kept(story).said == ["loaded 0..15"]
 
 
 def test_dropping_what_is_being_loaded_stops_the_load() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert keeper.held.state == "loading"
-        keeper.drop(LOW)
+        assert supervisor.held.state == "loading"
+        supervisor.drop(LOW)
         await trio.sleep(0.05)
-        assert keeper.held.state == "observer"
+        assert supervisor.held.state == "observer"
 
     assert kept(story, Bench(hang=True)).said == ["dropped 0..15"]
 
 
 def test_a_load_that_succeeds_while_the_old_engine_dies_is_no_failure() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
         await trio.sleep(0.05)
         bench.takes_s = 1.0
-        keeper.load(HIGH)
+        supervisor.load(HIGH)
         await trio.sleep(0.05)
         bench.started[0].dead = True
         await trio.sleep(2.0)
-        assert (keeper.held.state, keeper.held.layers) == ("ready", HIGH)
-        keeper.drop(HIGH)
+        assert (supervisor.held.state, supervisor.held.layers) == ("ready", HIGH)
+        supervisor.drop(HIGH)
         await trio.sleep(0.05)
-        assert keeper.held.state == "observer", "what an earlier engine died of is over"
+        assert supervisor.held.state == "observer", "what an earlier engine died of is over"
 
     assert kept(story).said == ["loaded 0..15", "lost 0..15: killed", "loaded 15..30", "dropped 15..30"]
 
 
 def test_what_was_loaded_beside_serves_when_the_old_engine_dies() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
-        keeper.load(HIGH)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.load(HIGH)
         await trio.sleep(0.05)
         bench.started[0].dead = True
         await trio.sleep(0.2)
-        assert (keeper.held.layers, keeper.engine) == (HIGH, bench.started[1])
+        assert (supervisor.held.layers, supervisor.engine) == (HIGH, bench.started[1])
 
     assert kept(story).said == ["loaded 0..15", "loaded 15..30", "lost 0..15: killed"]
 
 
 def test_a_part_that_leaves_layers_which_serve_waits_for_their_drop() -> None:
-    async def story(keeper: EngineSupervisor, bench: Bench) -> None:
-        keeper.load(LOW)
-        keeper.load(INSIDE)
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.load(INSIDE)
         await trio.sleep(0.05)
-        keeper.load(LayerRange(5, 12))
+        supervisor.load(LayerRange(5, 12))
         await trio.sleep(0.05)
-        assert keeper.held.layers == INSIDE
-        keeper.drop(LayerRange(5, 12))
+        assert supervisor.held.layers == INSIDE
+        supervisor.drop(LayerRange(5, 12))
         await trio.sleep(0.05)
-        assert (keeper.held.state, keeper.held.layers) == ("ready", INSIDE)
-        keeper.load(LOW)
+        assert (supervisor.held.state, supervisor.held.layers) == ("ready", INSIDE)
+        supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert keeper.held.layers == LOW
-        assert keeper.engine is bench.started[0]
+        assert supervisor.held.layers == LOW
+        assert supervisor.engine is bench.started[0]
 
     kept(story)

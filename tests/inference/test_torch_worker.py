@@ -9,6 +9,8 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.inference.supervisor import compute
+
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
 from meshd.errors import ModelRefused, NeedRows, RangeNotHeld  # noqa: E402  # after the check for the extra
@@ -34,11 +36,11 @@ async def through(engine: WorkerEngine, session: str, start: int, ids: list[int]
     """One step over the two halves, as two hops would ask for it; rows travel as bytes."""
     emit = len(ids)
     more = {"session": SessionId(session), "start": start, "n": len(ids), "prompt_len": prompt_len}
-    front = await engine.run(Run(layers=FRONT, emit=emit, rows=ids_of(*ids), **more))  # type: ignore[arg-type]  # a mixed dict
+    front = await compute(engine, Run(layers=FRONT, emit=emit, rows=ids_of(*ids), **more))  # type: ignore[arg-type]  # a mixed dict
     back = Run(
         SessionId(session + "-back"), BACK, start, len(ids), 1, prompt_len, front.rows, sampling=Sampling(logprobs=3)
     )
-    return (await engine.run(back)).choices[0]
+    return (await compute(engine, back)).choices[0]
 
 
 async def answer(engine: WorkerEngine, name: str, tokens: int) -> list[Choice]:
@@ -52,7 +54,7 @@ async def answer(engine: WorkerEngine, name: str, tokens: int) -> list[Choice]:
 
 async def whole(engine: WorkerEngine, session: str, ids: list[int], prompt_len: int, emit: int) -> tuple[Choice, ...]:
     run = Run(SessionId(session), WHOLE, 0, len(ids), emit, prompt_len, ids_of(*ids), sampling=Sampling(logprobs=3))
-    return (await engine.run(run)).choices
+    return (await compute(engine, run)).choices
 
 
 async def uneven_company(engine: WorkerEngine) -> dict[str, list[Choice]]:
@@ -161,8 +163,11 @@ def test_smollm2_knows_a_capital(smollm2: Path) -> None:
                 )
                 assert engine.info.deterministic
                 (choice,) = (
-                    await engine.run(
-                        Run(SessionId("s"), layers, 0, 5, 1, 5, ids_of(*prompt), reserve_tokens=64, sampling=Sampling())
+                    await compute(
+                        engine,
+                        Run(
+                            SessionId("s"), layers, 0, 5, 1, 5, ids_of(*prompt), reserve_tokens=64, sampling=Sampling()
+                        ),
                     )
                 ).choices
                 assert (choice.position, choice.token) == (5, 7042)

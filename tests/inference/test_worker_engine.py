@@ -16,6 +16,7 @@ import trio.testing
 from meshd.errors import DoesNotFit, EngineFailed, MeshdError, ModelRefused
 from meshd.inference.engine import Ran, Run
 from meshd.inference.engines import ENGINES
+from meshd.inference.supervisor import compute
 from meshd.inference.worker import client
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions, config_for
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
@@ -69,7 +70,7 @@ def test_loads_runs_and_ends() -> None:
         async with worker(log, parts) as engine:
             assert (engine.info.arith, engine.info.generation, engine.info.warnings) == ("fake", 3, ("slow",))
             assert parts == [0.0, 0.5, 1.0]
-            assert (await engine.run(run_of("a"))).rows == b"abcd"
+            assert (await compute(engine, run_of("a"))).rows == b"abcd"
             assert await engine.lm_head(b"x" * 300_000, 1) == b"x" * 300_000
             engine.drop(SessionId("a"))
             while engine.health().tick != 7:
@@ -77,7 +78,7 @@ def test_loads_runs_and_ends() -> None:
         assert log == ["a fake worker starts"]
         assert engine.health().alive is False
         with pytest.raises(EngineFailed):
-            await engine.run(run_of("a"))
+            await compute(engine, run_of("a"))
         await engine.aclose()
         engine.drop(SessionId("a"))
 
@@ -106,17 +107,17 @@ def test_death_fails_pending_and_later_calls_with_its_last_words() -> None:
 
             async def pending() -> None:
                 with pytest.raises(EngineFailed) as caught:
-                    await engine.run(run_of("hang"))
+                    await compute(engine, run_of("hang"))
                 failed.append(caught.value)
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(pending)
                 await trio.testing.wait_all_tasks_blocked()
                 with pytest.raises(EngineFailed, match="the tensor was too heavy"):
-                    await engine.run(run_of("die"))
+                    await compute(engine, run_of("die"))
             assert "the tensor was too heavy" in failed[0].message
             with pytest.raises(EngineFailed, match="the tensor was too heavy"):
-                await engine.run(run_of("a"))
+                await compute(engine, run_of("a"))
             assert await engine.closed() == "the tensor was too heavy"
             health = engine.health()
             assert (health.alive, health.reason) == (False, "the tensor was too heavy")
@@ -138,10 +139,10 @@ def test_a_cancelled_call_is_withdrawn_and_the_next_one_is_answered() -> None:
     async def scenario() -> None:
         async with worker() as engine:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(engine.run, run_of("hang"))
+                nursery.start_soon(compute, engine, run_of("hang"))
                 await trio.testing.wait_all_tasks_blocked()
                 nursery.cancel_scope.cancel()
-            assert (await engine.run(run_of("a"))).rows == b"abcd"
+            assert (await compute(engine, run_of("a"))).rows == b"abcd"
             while engine.health().counters["runs"] != 1:  # the fake counts what was withdrawn
                 await trio.testing.wait_all_tasks_blocked(0.01)
 
@@ -174,7 +175,8 @@ def test_runs_without_a_task_are_answered_refused_withdrawn_and_fail_with_the_wo
             assert isinstance(told["pending"], EngineFailed)
             assert isinstance(told["dying"], EngineFailed)
             assert "withdrawn" not in told
-            assert engine.submit(run_of("a"), lambda what: told.__setitem__("late", what)) is None
+            submit("late", "a")
+            assert isinstance(told["late"], EngineFailed)
             assert "late" not in told
 
     within(scenario)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import shutil
 import subprocess
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,19 +17,20 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshd.api.node import NodeFacts
-from meshd.chain.request import Finished, GenerationRequest, HopReport, Recovery, RouteUse, Started, Timings
+from meshd.chain.request import Closed, Finished, GenerationRequest, HopReport, Recovery, RouteUse, Started, Timings
 from meshd.directory import Directory
-from meshd.errors import Busy, StageUnavailable
+from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
-from meshd.inference.engine import Run
+from meshd.inference.engine import Ran, Run
 from meshd.inference.hash_engine import HashEngine
-from meshd.metrics.collector import RoomCollector, Sources
+from meshd.metrics.collector import RoomCollector
 from meshd.metrics.instruments import Instruments
-from meshd.metrics.measured import MeasuredChain, MeasuredEngine
 from meshd.models.hash_model import parse_hash_model
+from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, NodeStatus, SessionId
 from tests.api.rig import SPEC, TWO
-from tests.fakes.chain import N1, N2, FakeChain
+from tests.chain.room import Room
+from tests.fakes.chain import N1, N2
 
 SESSION = SessionId("a" * 32)
 
@@ -59,84 +62,52 @@ def run_of(start: int, n: int, prompt_len: int) -> Run:
 
 def test_an_engines_work_is_layers_times_tokens_by_phase() -> None:
     instruments = Instruments()
-    spec = parse_hash_model("hash:6").spec
-
-    async def work() -> None:
-        engine = MeasuredEngine(HashEngine(spec, LayerRange(0, 3)), instruments)
-        await engine.run(run_of(0, 5, prompt_len=5))
-        await engine.run(run_of(5, 1, prompt_len=5))
-        await engine.run(run_of(3, 4, prompt_len=5))  # a replay: two prompt positions again, two of the answer
-
-    trio.run(work)
+    for start, n in ((0, 5), (5, 1), (3, 4)):  # the last is a replay: two prompt positions again, two of the answer
+        instruments.step(run_of(start, n, prompt_len=5), Ran())
     found = values(instruments)
     assert found['meshd_layer_tokens_total{phase="prefill"}'] == 3 * (5 + 2)
     assert found['meshd_layer_tokens_total{phase="decode"}'] == 3 * (1 + 2)
     assert found["meshd_hop_compute_seconds_count"] == found["meshd_engine_batch_sessions_count"] == 3
 
 
-def test_what_an_engine_refuses_is_no_work() -> None:
+def asked(layers, *, leave=False, **more) -> dict[str, float]:
+    """The metrics of a real chain after one request."""
     instruments = Instruments()
-    spec = parse_hash_model("hash:6").spec
 
-    async def work() -> None:
-        engine = MeasuredEngine(HashEngine(spec, LayerRange(0, 3), kv_bytes=1), instruments)
-        with pytest.raises(Busy):
-            await engine.run(run_of(0, 5, prompt_len=5))
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            chain = (await Room(nursery).add(1, layers, **more)).service
+            chain.requests.subscribe(instruments.request)
+            chain.steps.subscribe(instruments.step)
+            with contextlib.suppress(MeshdError):
+                async with chain.generate(GenerationRequest((1, 2, 3), 4)) as events:
+                    async for _ in events:
+                        if leave:
+                            break
+            nursery.cancel_scope.cancel()
 
-    trio.run(work)
-    found = values(instruments)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return values(instruments)
+
+
+def test_what_an_engine_refuses_is_no_work() -> None:
+    found = asked(LayerRange(0, 12), kv_bytes=1)
     assert found['meshd_engine_refusals_total{reason="busy"}'] == 1
     assert found['meshd_layer_tokens_total{phase="prefill"}'] == 0
 
 
-@dataclass
-class Scripted:
-    """A chain whose events are given, each after a pause."""
-
-    events: list[Any]
-    pause_s: float = 0.5
-    seen: list[Any] = field(default_factory=list)
-
-    def generate(self, request: GenerationRequest) -> Any:
-        return _Played(self)
-
-
-class _Played:
-    def __init__(self, script: Scripted) -> None:
-        self._events = iter(script.events)
-        self._pause_s = script.pause_s
-
-    async def __aenter__(self) -> _Played:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        return None
-
-    def __aiter__(self) -> _Played:
-        return self
-
-    async def __anext__(self) -> Any:
-        event = next(self._events, None)
-        if event is None:
-            raise StopAsyncIteration
-        await trio.sleep(self._pause_s)
-        if isinstance(event, Exception):
-            raise event
-        return event
-
-
-def answered(events: list[Any]) -> tuple[Instruments, list[tuple[Started, Finished, int]]]:
-    """Metrics and answers after one request of these events, on a clock that jumps."""
-    instruments, told = Instruments(), list[tuple[Started, Finished, int]]()
-    chain = MeasuredChain(Scripted(events), instruments, lambda *answer: told.append(answer))
+def answered(events: list[Any]) -> Instruments:
+    """The metrics after one request of these events, half a second apart."""
+    instruments, observed = Instruments(), Signal()
 
     async def ask() -> None:
-        async with chain.generate(GenerationRequest((1, 2, 3), 8)) as answer:
-            async for _ in answer:
-                pass
+        instruments.request(GenerationRequest((1, 2, 3), 8), observed)
+        for event in events:
+            await trio.sleep(0.5)
+            observed.emit(event)
 
     trio.run(ask, clock=trio.testing.MockClock(autojump_threshold=0))
-    return instruments, told
+    return instruments
 
 
 def tokens(count: int) -> Any:
@@ -155,8 +126,8 @@ FINISHED = Finished(
 )
 
 
-def test_an_answer_is_timed_token_by_token_and_told_once() -> None:
-    instruments, told = answered([Started(SESSION), tokens(1), tokens(2), FINISHED])
+def test_an_answer_is_timed_token_by_token() -> None:
+    instruments = answered([Started(SESSION), tokens(1), tokens(2), FINISHED, Closed("finished")])
     found = values(instruments)
     assert found['meshd_requests_total{outcome="finished"}'] == 1
     assert (found["meshd_prompt_tokens_total"], found["meshd_answer_tokens_total"]) == (3, 3)
@@ -165,51 +136,13 @@ def test_an_answer_is_timed_token_by_token_and_told_once() -> None:
     assert (found["meshd_inter_token_seconds_count"], found["meshd_inter_token_seconds_sum"]) == (2, 0.5)
     assert found["meshd_hop_wire_seconds_sum"] == pytest.approx(0.006)
     assert found['meshd_failover_stall_seconds_sum{reason="reset"}'] == pytest.approx(0.212)
-    assert told == [(Started(SESSION), FINISHED, 3)]
 
 
-def test_a_failed_answer_counts_by_its_code_and_is_not_told() -> None:
-    instruments, told = Instruments(), list[Any]()
-    chain = MeasuredChain(
-        Scripted([Started(SESSION), StageUnavailable([LayerRange(15, 30)])]), instruments, lambda *a: told.append(a)
-    )
-
-    async def ask() -> None:
-        async with chain.generate(GenerationRequest((1,), 8)) as answer:
-            async for _ in answer:
-                pass
-
-    with pytest.raises(StageUnavailable):
-        trio.run(ask, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert values(instruments)['meshd_requests_total{outcome="stage_unavailable"}'] == 1
-    assert not told
-
-
-def test_a_stop_reaches_the_chain() -> None:
-    from meshd.chain.request import Stoppable
-
-    class Stopping(_Played):
-        stopped = False
-
-        def stop(self) -> None:
-            Stopping.stopped = True
-
-    class Chain(Scripted):
-        def generate(self, request: GenerationRequest) -> Any:
-            return Stopping(self)
-
-    async def ask() -> None:
-        chain = MeasuredChain(Chain([Started(SESSION)]), Instruments(), lambda *_: None)
-        async with chain.generate(GenerationRequest((1,), 8)) as answer:
-            assert isinstance(answer, Stoppable)
-            answer.stop()
-        async with MeasuredChain(FakeChain(), Instruments(), lambda *_: None).generate(
-            GenerationRequest((1,), 8)
-        ) as answer:
-            await anext(answer)
-
-    trio.run(ask)
-    assert Stopping.stopped
+@pytest.mark.parametrize(
+    ("end", "leave", "outcome"), [(12, False, "finished"), (12, True, "cancelled"), (6, False, "stage_unavailable")]
+)
+def test_a_request_counts_by_its_outcome(end, leave, outcome) -> None:
+    assert asked(LayerRange(0, end), leave=leave)[f'meshd_requests_total{{outcome="{outcome}"}}'] == 1
 
 
 def test_events_count_suspicions_and_admissions_even_when_the_log_is_quiet() -> None:
@@ -231,17 +164,11 @@ def test_events_count_suspicions_and_admissions_even_when_the_log_is_quiet() -> 
 def collected(directory: Directory = TWO) -> Instruments:
     instruments = Instruments()
     engine = HashEngine(parse_hash_model("hash:30").spec, LayerRange(0, 15), kv_bytes=1000)
-    sources = Sources(
-        view=lambda: (directory, NodeFacts(state="ready", name="n1", version="1"), SPEC),
-        engine=lambda: engine,
-        in_flight=lambda: 2,
-        tasks=lambda: 8,
-        traffic=lambda: {"sent_datagrams": 1, "sent_bytes": 2, "received_datagrams": 3, "received_bytes": 4},
-        rejected=lambda: {"key": 5},
-        send_errors=lambda: {"EPERM": 6},
-        chain=lambda: {"failovers": 7},
-    )
-    instruments.registry.register(RoomCollector(sources))
+    facts = NodeFacts(state="ready", name="n1", version="1", counters={"failovers": 7})
+    node = SimpleNamespace(directory=lambda: directory, facts=lambda: facts, spec=lambda: SPEC, engine=lambda: engine)
+    traffic = {"sent_datagrams": 1, "sent_bytes": 2, "received_datagrams": 3, "received_bytes": 4}
+    gossip = SimpleNamespace(traffic=traffic, rejected={"key": 5}, send_errors={"EPERM": 6})
+    instruments.registry.register(RoomCollector(node, SimpleNamespace(in_flight=2), gossip))
     return instruments
 
 

@@ -31,7 +31,7 @@ def start(store: Any) -> list[str]:
         async with trio.open_nursery() as nursery:
             daemon: Any = Daemon.__new__(Daemon)
             daemon.store, daemon.nursery = store, nursery
-            daemon.links, daemon.sockets = SimpleNamespace(run=links), SimpleNamespace(links=None)
+            daemon.network = SimpleNamespace(start=links)
             daemon.log = SimpleNamespace(emit=lambda _name, *, level, text: said.append(f"{level} {text}"))
             await daemon.run(None)
 

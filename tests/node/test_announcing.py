@@ -9,7 +9,7 @@ import pytest
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.models.hash_model import parse_hash_model
-from meshd.node.advert import Announcer
+from meshd.node.status import Announcer
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
 
 ME = NodeId("0" * 32)

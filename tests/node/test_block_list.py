@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import trio
 import trio.testing
 
-from meshd.node.links import watch_bars
+from meshd.node.network import watch_bars
 from meshd.vocabulary import NodeId
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
@@ -24,7 +26,9 @@ def test_only_the_barred_lose_their_links_and_it_is_told_once() -> None:
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch_bars, links, barred, told.append)
+            nursery.start_soon(
+                watch_bars, links, barred, SimpleNamespace(emit=lambda _ev, **fields: told.append(fields["peer"]))
+            )
             await trio.sleep(10)
             assert links.peers == [A, B]
             barred.add(B)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshd.config import Config
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, Roster
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import LocalModel
 from meshd.node.load_stage import StageLoader, cuts_for
@@ -43,12 +43,11 @@ def test_the_worker_computes_what_the_digest_promises(
         async with trio.open_nursery() as nursery:
             loader = StageLoader(
                 Config(dtype=flag),
-                lambda: LocalModel(spec, tmp_path),
-                lambda: Placement(1000),
+                LocalModel(spec, tmp_path),
+                Placement(1000),
                 nursery,
-                log=lambda _line: None,
                 weights=Present(),  # type: ignore[arg-type]  # all of it that is asked here
-                directory=lambda: Directory(ME),
+                roster=Roster(ME),
             )
             await loader(LayerRange(0, 2), 1, lambda _what, _share: None)
 

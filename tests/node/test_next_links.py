@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any, cast
 
 import trio
@@ -9,7 +10,7 @@ import trio.testing
 
 from meshd.errors import LinkLost
 from meshd.links.interface import Links
-from meshd.node.links import keep_links
+from meshd.node.network import keep_links
 from meshd.vocabulary import Endpoint, NodeId
 
 PEER = NodeId("1" * 32)
@@ -51,7 +52,9 @@ def test_a_link_that_gave_way_to_another_of_the_same_node_is_not_dialled_again()
     async def main() -> None:
         pool, said = Pool(), list[str]()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(keep_links, cast(Links, pool), [CABLE, RADIO], said.append)
+            nursery.start_soon(
+                keep_links, cast(Links, pool), [CABLE, RADIO], SimpleNamespace(emit=lambda _ev, text: said.append(text))
+            )
             await trio.sleep(5)
             assert sorted(pool.dialled) == [CABLE, RADIO]
             pool.open[0].gone.set()

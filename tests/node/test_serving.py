@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import trio
@@ -13,13 +12,14 @@ import trio.testing
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.errors import EngineFailed, LocalError, ModelNotFound, ModelRefused, StoreFull
+from meshd.inference.served import ServedModel
 from meshd.inference.text.client import TextEngine
 from meshd.models.store import LocalModel
-from meshd.node.placement import Placement
-from meshd.node.serving import ServedModel, rooms_digest
+from meshd.node.serving import ServingService, rooms_digest
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.election.specs import advert, node, spec
 from tests.fakes.adverts import advert_with
+from tests.fakes.services import FakeLog, FakeRoster
 
 
 def test_a_model_that_only_the_dead_served_is_not_the_rooms() -> None:
@@ -30,18 +30,12 @@ def test_a_model_that_only_the_dead_served_is_not_the_rooms() -> None:
     assert rooms_digest(Directory(node(1)).replace(old)) == ""
 
 
-def a_serving(config: Config, **parts: Any) -> ServedModel:
+def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
     room = Directory(node(1)).replace([Member(advert(2, 200, (0, 15)))])
-    given: dict[str, Any] = {
-        "keeper": None,
-        "links": None,
-        "fetcher": None,
-        "directory": lambda: room,
-        "log": SimpleNamespace(emit=lambda *_words, **_more: None),
-        "on_change": lambda: None,
-        "worker_said": lambda _line: None,
-    }
-    return ServedModel(config, SimpleNamespace(), Placement(200), **{**given, **parts})  # type: ignore[arg-type]  # no identity needed
+    roster = FakeRoster(node(1), directory or (lambda: room))
+    return ServingService(
+        roster, FakeLog([]), None, config=config, epoch=1, served=ServedModel(), fetcher=fetcher, admission=None
+    )
 
 
 @pytest.mark.parametrize(("error", "most"), [(StoreFull("full"), 3), (ModelNotFound("nobody can be reached"), 100)])
@@ -112,10 +106,10 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
     async def found() -> LocalModel:
         return LocalModel(spec(), tmp_path)
 
-    async def main() -> ServedModel:
+    async def main() -> ServingService:
         serving = a_serving(Config(state_dir=tmp_path))
         serving._find = found  # type: ignore[method-assign]
-        serving._elect = lambda _spec: trio.sleep_forever()  # type: ignore[assignment,method-assign]
+        serving._elect = lambda *_: trio.sleep_forever()  # type: ignore[assignment,method-assign]
         with trio.move_on_after(60):
             await serving.run()
         return serving
@@ -123,4 +117,4 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
     monkeypatch.setattr(TextEngine, "start", start)
     serving = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(begun) == starts
-    assert (serving.text, serving.reason) == (("text", "") if starts > 1 else (None, str(error)))
+    assert (serving.served.text, serving.reason) == (("text", "") if starts > 1 else (None, str(error)))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshd.inference.supervisor import StageState
-from meshd.node.advert import settled, state_of
 from meshd.node.join_check import mesh_port_untrusted
+from meshd.node.status import settled, state_of
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from tests.rooms import FLAGS, PATIENCE_S
 
 pytestmark = pytest.mark.daemon
 
-PROMPT = "The lighthouse keeper said"
+PROMPT = "The lighthouse supervisor said"
 TOKENS = 12
 
 

@@ -13,6 +13,7 @@ import trio
 
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.inference.served import ServedModel
 from meshd.models.digest import verify_shard
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import as_dtype
@@ -23,6 +24,7 @@ from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
+from tests.fakes.services import FakeLog, FakeRoster
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
 
 WHOLE = LayerRange(0, 4)
@@ -78,16 +80,11 @@ class Room:
                 self.links = self.net.join(ME)
                 for neighbour in self.neighbours:
                     nursery.start_soon(self.share, neighbour, self.net.join(neighbour.node_id))
-                yield Fetcher(
-                    self.store,
-                    self.links,
-                    directory=self.directory,
-                    on_event=lambda name, fields: self.events.append((name, fields)),
-                )
+                yield Fetcher(FakeRoster(ME, self.directory), FakeLog(self.events), self.links, self.store)
                 nursery.cancel_scope.cancel()
 
     async def share(self, neighbour: Neighbour, links: FakeLinks) -> None:
-        share = ShareServer(neighbour.store, lambda: neighbour.served)
+        share = ShareServer(neighbour.store, ServedModel(neighbour.served))
 
         async def answer(peer: NodeId, first: Any, stream: Any) -> None:
             send = stream.send

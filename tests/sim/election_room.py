@@ -271,7 +271,7 @@ class Room:
         self.after(done - self.now, finish)
 
     def _offer_less(self, each: SimNode, layers: LayerRange) -> None:
-        """A part of what a worker holds needs no load: the rest of it is given up at once, as the keeper does it."""
+        """A part of what a worker holds needs no load: the rest of it is given up at once, as the supervisor does it."""
         self._serve(each, layers)
 
         def offered() -> None:

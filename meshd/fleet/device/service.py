@@ -176,7 +176,7 @@ def stop() -> None:
         run(["systemctl", "stop", "meshd"], timeout_s=boot_files.STOP_S + 15, privileged=True)
     elif service == "systemd --user" and _user_unit().exists():
         run(["systemctl", "--user", "stop", "meshd"], timeout_s=boot_files.STOP_S + 15)
-    _end(_keeper)  # first: it passes SIGTERM on, and would restart a daemon that ended without it
+    _end(_supervisor)  # first: it passes SIGTERM on, and would restart a daemon that ended without it
     _end(running)
 
 
@@ -193,7 +193,7 @@ def _end(find: Callable[[], int | None]) -> None:
         raise Trouble(f"process {pid} holds {places.state()} and does not end; look at it with: ps -fp {pid}")
 
 
-def _keeper() -> int | None:
+def _supervisor() -> int | None:
     """The pid of `run`."""
     text = places.read(places.home() / "run.pid").strip()
     if not text.isdigit():

@@ -22,7 +22,7 @@ import trio
 from meshd import device
 from meshd.dtypes import WIRE_BYTES
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
-from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run, Settle
+from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run, Settle, Withdraw
 from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
@@ -125,6 +125,7 @@ class WorkerEngine:
         self._link = link
         self._info = info
         self._closing = False
+        self._orphans: dict[int, Settle] = {}  # runs whose link broke wait for the worker's last words
 
     @classmethod
     async def spawn(
@@ -174,7 +175,9 @@ class WorkerEngine:
             warnings=loaded.warnings,
             rewinds=loaded.rewinds,
         )
-        return cls(child, link, info)
+        engine = cls(child, link, info)
+        nursery.start_soon(engine._settle_orphans)
+        return engine
 
     @property
     def info(self) -> EngineInfo:
@@ -201,31 +204,39 @@ class WorkerEngine:
         await self._child.gone.wait()
         return self._why()
 
-    async def run(self, run: Run) -> Ran:
-        return Ran.read_untrusted(await self._call(run.message()))
+    def submit(self, run: Run, settle: Settle) -> Withdraw:
+        stream: PeerStream | None = None
 
-    def submit(self, run: Run, settle: Settle) -> Callable[[], None] | None:
         def answer(reply: Message | MeshdError | None) -> None:
-            settle(self._outcome(reply))
+            if isinstance(reply, LinkLost) and self._alive:
+                self._orphans[id(run)] = settle
+            else:
+                settle(self._outcome(reply))
 
-        if not self._alive:
-            return None  # `run` has the reason
+        def withdraw() -> None:
+            self._orphans.pop(id(run), None)
+            if stream is not None:
+                stream.cancel()
+
         try:
             stream = self._link.start(run.message(), last=True)
-        except MeshdError:
-            return None
-        stream.tell(answer)
-        return stream.cancel
+            stream.tell(answer)
+        except MeshdError as error:
+            answer(error)
+        return withdraw
 
     def _outcome(self, reply: Message | MeshdError | None) -> Ran | MeshdError:
-        try:
-            if isinstance(reply, Message):
-                return Ran.read_untrusted(reply)
-        except BadFrame as error:
-            return error
         if reply is None or isinstance(reply, LinkLost):
             return EngineFailed(f"the engine worker is gone: {self._why()}")
-        return reply
+        try:
+            return Ran.read_untrusted(reply) if isinstance(reply, Message) else reply
+        except BadFrame as error:
+            return error
+
+    async def _settle_orphans(self) -> None:
+        await self._child.gone.wait()
+        while self._orphans:
+            self._orphans.popitem()[1](self._outcome(None))
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
         """Read in pieces: the rows of a long prompt are more than one message may hold."""

@@ -118,12 +118,12 @@ class Device:
 
     @property
     def engine(self) -> Engine | None:
-        return self.daemon.engine() if self.daemon is not None else None
+        return self.daemon.node.engine() if self.daemon is not None else None
 
     @property
     def layers(self) -> LayerRange | None:
         """What it can run now, as the device itself knows it."""
-        return self.daemon.keeper.held.layers if self.daemon is not None else None
+        return self.daemon.serving.served.stage.layers if self.daemon is not None else None
 
     def start(self, nursery: trio.Nursery) -> None:
         """Begin a run."""

@@ -143,7 +143,9 @@ class Room:
         device, layers = self.devices[name], LayerRange(*fields["layers"])
         if device.layers != layers or device.disk.wrong:
             return  # it never served them: what was loaded beside is given up
-        beside = device.daemon.keeper._beside if device.daemon else None
+        beside = (
+            device.daemon.serving.supervisor._beside if device.daemon and device.daemon.serving.supervisor else None
+        )
         kept = beside.info.layers if beside is not None else None
         now = trio.current_time()
         others = [d.layers for d in self.honest if d is not device and d.layers is not None]
@@ -173,7 +175,13 @@ class Room:
         """What stays the same for as long as a device is undisturbed and does the same; None while it is disturbed, or drains
         and so takes nothing that another could."""
         daemon, mild = device.daemon, self.net.weather.loss <= MILD
-        if daemon is None or daemon.draining.reason or not mild or not device.well or self.net.touched(device.name):
+        if (
+            daemon is None
+            or daemon.node.draining.reason
+            or not mild
+            or not device.well
+            or self.net.touched(device.name)
+        ):
             return None
         if device.engine is None:
             return device.since
@@ -228,7 +236,7 @@ class Room:
                 return f"{device.name} is down"
             if device.engine is not None and not device.engine.health().alive:
                 return f"{device.name} has not noticed yet that its engine is dead"
-            members = device.daemon.directory().members
+            members = device.daemon.node.directory().members
             for other in self.devices.values():
                 member = members.get(other.node_id)
                 if member is None or member.state is not NodeStatus.ALIVE:
@@ -265,7 +273,7 @@ def _sees_gap(device: Device) -> bool:
     """Whether nobody holds some layer, as far as this device knows."""
     assert device.daemon is not None
     assert device.layers is not None
-    others = [m for id_, m in device.daemon.directory().members.items() if id_ != device.node_id]
+    others = [m for id_, m in device.daemon.node.directory().members.items() if id_ != device.node_id]
     held = [m.advert.offer.layers for m in others if m.state is NodeStatus.ALIVE and m.advert.offer.layers is not None]
     return bool(_unheld([*held, device.layers]))
 
@@ -301,7 +309,7 @@ async def ask(room: Room, wish: Wish, entry: Device) -> Attempt:
 
 def some_wish(number: int, rng: Random) -> Wish:
     """Short and long prompts, some with a common beginning, some sampled, some stateless."""
-    begin = rng.choice(["", "", "The lighthouse keeper said to the sea, that night and every other night: "])
+    begin = rng.choice(["", "", "The lighthouse supervisor said to the sea, that night and every other night: "])
     prompt = begin + "".join(rng.choice("abcdefgh ") for _ in range(rng.choice([1, 8, 20])))
     return Wish(
         number,

@@ -71,7 +71,7 @@ def run(seed: int, plan: Plan) -> Result:
     with (
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
-        mock.patch("meshd.daemon.StageLoader", SlowLoader),
+        mock.patch("meshd.node.serving.StageLoader", SlowLoader),
     ):
         script = Script(dice, net, Path(home), devices, plan)
         try:
@@ -331,7 +331,7 @@ class Script:
     async def _drain(self) -> None:
         device = self._some(self.room.well)
         if device is not None and device.daemon is not None:
-            draining = device.daemon.draining.reason
+            draining = device.daemon.node.draining.reason
             self.room.note(device.name, "resumes" if draining else "drains")
             await administer(device, "resume" if draining else "drain")
 
@@ -367,7 +367,7 @@ class Script:
                 self.room.fail(f"{device.name} was told to stop and still runs {STOPPED_S:.0f} s later")
             if not device.up:
                 self._start(device)
-            elif device.daemon is not None and device.daemon.draining.reason:
+            elif device.daemon is not None and device.daemon.node.draining.reason:
                 await administer(device, "resume")
 
     async def _settle(self) -> None:

@@ -137,7 +137,7 @@ def sealed(
             mock.patch("meshd.node.health.sample", _health),
             mock.patch("meshd.gossip.addresses.interfaces", list),
             mock.patch("meshd.gossip.service._suspended_s", float),
-            mock.patch("meshd.daemon.interfaces", list),
+            mock.patch("meshd.node.network.interfaces", list),
             mock.patch("meshd.daemon._stop_signals", return_value=contextlib.nullcontext(told_to_stop)),
         ):
             yield

@@ -1,0 +1,41 @@
+"""The served model: all that this node has of it. `node.serving` writes this object; the other services read it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from meshd.inference.engine import Engine
+from meshd.inference.supervisor import OBSERVER, StageState
+from meshd.inference.text.text import Text
+from meshd.models.store import LocalModel
+from meshd.signals import Signal
+from meshd.vocabulary import Loading, ModelSpec, Offer
+
+
+@dataclass(slots=True)
+class ServedModel:
+    """Every part is None until this node has it. ``changed`` is emitted after a change that peers should learn of."""
+
+    local: LocalModel | None = None
+    text: Text | None = None  # the tokenizer
+    engine: Engine | None = None  # only while it can run
+    stage: StageState = OBSERVER
+    claim: Loading | None = None  # layers that the election claimed
+    changed: Signal[[]] = field(default_factory=Signal)
+
+    @property
+    def spec(self) -> ModelSpec | None:
+        return self.local.spec if self.local else None
+
+    def offers(self) -> tuple[Offer, ...]:
+        """What the advert shows of this model."""
+        if self.local is None:
+            return ()
+        spec, loading = self.local.spec, self.stage.loading or (self.claim and replace(self.claim, progress=0.0))
+        offer = Offer(spec.name, spec.digest, spec.dtype, num_layers=spec.num_layers, loading=loading)
+        if self.engine is None:
+            return (offer,)
+        info = self.engine.info
+        return (
+            replace(offer, dtype=info.dtype, arith=info.arith, layers=self.stage.layers, generation=info.generation),
+        )

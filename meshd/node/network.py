@@ -1,0 +1,300 @@
+"""This node's place in the network: its links and its gossip, wired to each other and to the mesh key and the block list."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import trio
+from msgspec import Struct, structs
+
+from meshd import __version__
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.errors import MeshdError, WrongPeer
+from meshd.eventlog import EventLog
+from meshd.gossip.addresses import advertised, advertised_http, interfaces
+from meshd.gossip.channels import CHANNELS
+from meshd.gossip.mdns import survey
+from meshd.gossip.service import GossipOptions, GossipService
+from meshd.gossip.settings import PRESETS
+from meshd.identity import mesh_key
+from meshd.identity.block_list import BlockList
+from meshd.identity.mesh_key import KeyRing
+from meshd.identity.node_key import Identity
+from meshd.links.codec import Amount, convert_untrusted
+from meshd.links.handshake import LinkTls
+from meshd.links.interface import Links
+from meshd.links.pool import LinkPool
+from meshd.node.clones import keeps_identity_untrusted
+from meshd.node.join_check import JoinCheck
+from meshd.node.listen import Sockets, guards_of
+from meshd.node.placement import on_processor
+from meshd.signals import Signal
+from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
+
+BLOCKED: Final = "blocked"
+MAX_ADDRESSES: Final = 16
+
+
+class NodeHello(Struct):
+    """What two nodes exchange when a link opens; the pool adds the node id. ``mesh`` is where gossip reaches the sender."""
+
+    boot: bytes
+    wire: int
+    mesh: list[tuple[str, int]]
+    age_s: Amount | None = None  # since the run began; released nodes leave it out
+
+    def addresses(self) -> list[Endpoint]:
+        """The entries of ``mesh`` that are valid addresses."""
+        found = []
+        for host, port in self.mesh[:MAX_ADDRESSES]:
+            with contextlib.suppress(ValueError):
+                found.append(Endpoint.parse(str(Endpoint(host, port))))
+        return found
+
+
+class Network:
+    """Makes and runs ``links`` and ``gossip``. ``former`` is the identity that this device gave up to a clone.
+
+    ``cloned`` is set when another device keeps this node's identity. ``guards`` are those of the key ring in use; ``rekeyed`` is
+    emitted when they changed.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        *,
+        config: Config,
+        identity: Identity,
+        ring: KeyRing | None,
+        sockets: Sockets,
+        former: NodeId | None,
+    ) -> None:
+        self._roster, self._log = roster, log
+        self._config, self._identity, self._sockets = config, identity, sockets
+        self._began = trio.current_time()
+        self._barred = BlockList(config.state / BLOCKED)
+        roster.barred = self._barred.current
+        self.ring, self.guards = ring, guards_of(config, ring)
+        self.rekeyed: Signal[[]] = Signal()
+        self.cloned = trio.Event()
+        self.first_advert = _first_advert(config, identity, sockets, former)
+        made = {name: make(config, identity.node_id, sockets.mesh) for name, make in CHANNELS.items()}
+        self._channels = {name: channel for name, channel in made.items() if channel is not None}
+        self.links = LinkPool(
+            identity.node_id,
+            security=LinkTls(identity.key, ring) if ring else None,
+            say_hello=self._hello,
+            on_hello=self._on_hello,
+            addresses=self._addresses_of,
+            on_lost=self._on_lost,
+            barred=self._barred,
+        )
+        self.gossip = GossipService(
+            roster,
+            log,
+            self.links,
+            identity=identity,
+            ring=ring,
+            advert=self.first_advert,
+            settings=replace(PRESETS[config.preset], detector="window" if config.detector == "window" else "swim"),
+            sockets=sockets.udp,
+            bound=sockets.mesh,
+            options=GossipOptions(
+                (*config.join, *config.next), config.advertise, self._channels, config.state / "peers"
+            ),
+        )
+        self.join_check = JoinCheck(
+            config.join,
+            lambda: bool(roster.directory.peers),
+            lambda text: log.emit("alone", level="warning", text=text),
+            self.links.dial,
+            partial(survey, sockets.mesh) if "mdns" in self._channels else None,
+        )
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Start listening and gossiping."""
+        await nursery.start(self.links.run, self._sockets.links)
+        await nursery.start(self.gossip.run)
+        if self.ring is not None:
+            nursery.start_soon(watch_key, self._config.mesh_key_path, self.ring, self._on_key, self._log)
+        nursery.start_soon(watch_bars, self.links, self._barred, self._log)
+        nursery.start_soon(keep_links, self.links, self._config.next, self._log)
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since this run began."""
+        return trio.current_time() - self._began
+
+    @property
+    def channel_states(self) -> dict[str, str]:
+        """The state of each discovery channel."""
+        return {name: self._channels[name].state if name in self._channels else "off" for name in CHANNELS}
+
+    def reached_at(self) -> tuple[Endpoint, Endpoint]:
+        """The HTTP and the mesh address to show; loopback addresses while there is no network."""
+        mesh, http = self._sockets.mesh, advertised_http(self._sockets.http, self._config.advertise_http)
+        addresses = self.gossip.addresses or (Endpoint("::1" if ":" in mesh.host else "127.0.0.1", mesh.port),)
+        return http.reached_at(addresses) or http, addresses[0]
+
+    def _addresses_of(self, node: NodeId) -> Sequence[Endpoint]:
+        return self.gossip.addresses_of(node) or self._roster.addresses(node)
+
+    def _on_lost(self, node: NodeId, _reason: str) -> None:
+        self.gossip.lost(node)
+
+    def _hello(self) -> Mapping[str, Any]:
+        mesh = [(endpoint.host, endpoint.port) for endpoint in self.gossip.addresses[:MAX_ADDRESSES]]
+        return structs.asdict(NodeHello(self._identity.boot, WIRE, mesh, self.age_s))
+
+    def _on_hello(self, node: NodeId, head: Mapping[str, Any], source: Endpoint) -> None:
+        hello = hello_untrusted(head)
+        theirs = [source] if source.port else hello.addresses()
+        if node != self._identity.node_id:
+            if self.links.keeps_to_another(node, hello.boot):
+                where = " or ".join(map(str, self.gossip.addresses_of(node)[:1]))
+                raise WrongPeer(f"another device answers with this identity{where and ' at '}{where}: a cloned disk")
+            self.gossip.heard(node)
+            self.gossip.join(theirs, via="hello")
+        elif hello.boot != self._identity.boot:
+            self.gossip.cloned(theirs[0] if theirs else source)
+            if self.first_advert.former is None and keeps_identity_untrusted(head, self._identity, self.age_s):
+                self.cloned.set()
+
+    def _on_key(self, ring: KeyRing) -> None:
+        """Use a changed ring everywhere, or raise and change nothing: datagrams and links under different rings find no room."""
+        self.links.security, self.guards = LinkTls(self._identity.key, ring), guards_of(self._config, ring)
+        self.ring = ring
+        self.gossip.rekey(ring)
+        self.rekeyed.emit()
+
+
+def hello_untrusted(head: Mapping[str, Any]) -> NodeHello:
+    """Decode a hello. Raises WrongPeer for a wire version that is too far from this one, else BadFrame."""
+    wire = convert_untrusted(head.get("wire"), int)
+    if not understands(wire):
+        raise WrongPeer(f"wire versions {wire} and {WIRE} cannot talk to each other: upgrade the older node")
+    return convert_untrusted(head, NodeHello)
+
+
+def _first_advert(config: Config, identity: Identity, sockets: Sockets, former: NodeId | None) -> Advert:
+    addresses = advertised(sockets.mesh, config.advertise, ())
+    with contextlib.suppress(OSError):  # gossip logs it and looks again
+        addresses = advertised(sockets.mesh, config.advertise, interfaces())
+    return Advert(
+        identity.node_id,
+        config.name,
+        identity.epoch,
+        incarnation=0,
+        addresses=addresses,
+        http=advertised_http(sockets.http, config.advertise_http),
+        version=__version__,
+        capability=Capability(capacity_mb=on_processor(config).capacity_mb),
+        former=former,
+    )
+
+
+# --- --next replicas --------------------------------------------------------------------------------------------------
+# Keeps a link open to each ``--next`` replica, so that it is known, watched, and back within a second of its return.
+
+REDIAL_S: Final = 0.4
+
+
+async def keep_links(links: Links, endpoints: Sequence[Endpoint], log: EventLog) -> None:
+    """Dial each address again whenever there is no link to the node that answered there. Runs until cancelled."""
+    async with trio.open_nursery() as nursery:
+        for endpoint in endpoints:
+            nursery.start_soon(_keep, links, endpoint, log)
+
+
+async def _keep(links: Links, endpoint: Endpoint, log: EventLog) -> None:
+    last = ""
+    peer: NodeId | None = None
+    while True:
+        try:
+            # A pair keeps few connections: a new one for each that gave way to another would drive that one out in turn.
+            link = links.live(peer) if peer is not None else None
+            if link is None:
+                link = await links.dial(endpoint)
+            peer, last = link.peer, ""
+            await link.closed()
+        except MeshdError as error:
+            if error.message != last:
+                last = error.message
+                log.emit("next", text=f"--next {endpoint}: {error.message}")
+        await trio.sleep(REDIAL_S)
+
+
+# --- the block list ---------------------------------------------------------------------------------------------------
+# Closes the links of nodes that were put on the block list while they were linked.
+#
+# The list is asked when a link is made; a device that is reported stolen has made its links long before. Without this it would
+# stay a member through them, whatever key the room changes to.
+
+BLOCK_LIST_POLL_S: Final = 2.0
+
+
+class Closable(Protocol):
+    """What this needs of the link pool."""
+
+    @property
+    def peers(self) -> Sequence[NodeId]: ...
+
+    def close(self, node_id: NodeId, reason: str = ...) -> None: ...
+
+
+async def watch_bars(links: Closable, barred: Container[NodeId], log: EventLog) -> None:
+    """Close and log the links of barred nodes, until cancelled."""
+    while True:
+        for node_id in links.peers:
+            if node_id in barred:
+                links.close(node_id, "barred")
+                log.emit("barred", level="warning", peer=node_id)
+        await trio.sleep(BLOCK_LIST_POLL_S)
+
+
+# --- key rotation -----------------------------------------------------------------------------------------------------
+# Takes up a changed mesh key while the daemon runs, so that a rotation costs no link and no request.
+#
+# `meshd key add | use | drop` rewrite the file; every two seconds its stamp is looked at. A file that is damaged or gone, or a
+# key that cannot be used now, is said once and changes nothing, and is tried again at each look: a running room is worth more
+# than a half-written file.
+
+KEY_POLL_S: Final = 2.0
+
+
+async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], log: EventLog) -> None:
+    """Call ``use``, which may raise a MeshdError and then has changed nothing, with each new ring. Runs until cancelled."""
+    seen: tuple[int, int] | None = (0, 0)  # no file's: it may have changed since ``ring`` was read
+    said = ""
+    while True:
+        await trio.sleep(KEY_POLL_S)
+        now = _stamp(path)
+        if now == seen:
+            continue
+        try:
+            changed = mesh_key.load(path)
+            if changed != ring:
+                use(changed)
+                ring = changed
+                log.emit("key", text=f"{ring.mesh_id()} sends, {len(ring.keys)} accepted")
+        except MeshdError as error:
+            if error.message != said:
+                log.emit("key", level="warning", text=f"kept the keys in use for now: {error.message}")
+            said = error.message
+        else:
+            seen, said = now, ""
+
+
+def _stamp(path: Path) -> tuple[int, int] | None:
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_ino

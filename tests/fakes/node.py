@@ -1,0 +1,37 @@
+"""An `ApiNode` made of what a test gives it."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from prometheus_client import CollectorRegistry
+
+from meshd.api.node import Forwarder, NodeFacts
+from meshd.chain.request import Chain
+from meshd.directory import Directory
+from meshd.eventlog import EventLog
+from meshd.inference.engine import Engine
+from meshd.inference.text.text import Text
+from meshd.vocabulary import ModelSpec
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FakeNode:
+    chain: Chain
+    directory: Callable[[], Directory]
+    facts: Callable[[], NodeFacts]
+    text: Callable[[], Text | None] = lambda: None
+    spec: Callable[[], ModelSpec | None] = lambda: None
+    engine: Callable[[], Engine | None] = lambda: None
+    routing: Callable[[str | None], Mapping[str, Any]] = lambda _model: {"config": {}, "models": {}}
+    events: EventLog
+    registry: CollectorRegistry = field(default_factory=CollectorRegistry)
+    drain: Callable[[], Awaitable[None]]
+    resume: Callable[[], Awaitable[None]]
+    pass_on: Forwarder | None = None
+    deaf: Callable[[], bool] = lambda: False
+    sticky: bool = True
+    rng: random.Random = field(default_factory=random.SystemRandom)
