@@ -60,7 +60,7 @@ def run() -> None:
             model = f"hash:{LAYERS},step_ms=0"
             opened = {stages: rooms.enter_context(LocalRoom(model, common=key)) for stages in STAGES}
             for stages, room in opened.items():
-                _start(room, stages)
+                start_stages(room, stages)
             rings = {stages: rooms.enter_context(Ring(stages, wire)) for stages in STAGES if stages > 1}
             for stages, room in opened.items():
                 room.wait(nodes=stages, timeout_s=60)
@@ -83,7 +83,7 @@ def new_mesh_key(folder: Path) -> list[str]:
     return ["--mesh-key", str(path)]
 
 
-def _start(room: LocalRoom, stages: int) -> None:
+def start_stages(room: LocalRoom, stages: int) -> None:
     for i in range(stages):
         room.add(f"n{i + 1}", "--layers", f"{LAYERS * i // stages}..{LAYERS * (i + 1) // stages}")
 

@@ -1,0 +1,24 @@
+"""Daemons of an earlier commit, run with this environment's packages."""
+
+import contextlib
+import os
+import subprocess
+from pathlib import Path
+from unittest import mock
+
+RELEASED = "61ec246"
+ROOT = Path(__file__).parents[2]
+
+
+def export(commit: str, folder: Path) -> Path:
+    """Put the package of ``commit`` into ``folder``. Raises CalledProcessError where git does not have it."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit, "meshd"], capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive, check=True)
+    return folder
+
+
+@contextlib.contextmanager
+def code_from(folder: Path):
+    """Processes that are started inside import meshd from ``folder``."""
+    with contextlib.chdir(folder), mock.patch.dict(os.environ, PYTHONPATH=str(folder)):
+        yield

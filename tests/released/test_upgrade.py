@@ -1,0 +1,115 @@
+"""A room in the middle of an upgrade, and a state folder that the released version wrote."""
+
+import json
+import re
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import httpx
+import pytest
+
+from meshd.cli.local_room import LocalRoom
+from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from tests.released.checkout import RELEASED, code_from, export
+from tests.rooms import FLAGS, HALVES, MODEL, PATIENCE_S, PROMPT, ended, expected, noise, streamed
+
+pytestmark = pytest.mark.daemon
+
+HERE = Path(__file__).parent
+DOCUMENTS = ("/status", "/mesh/peers", "/mesh/hive", "/mesh/model", "/mesh/room", "/v1/models", "/v1/routing")
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    try:
+        return export(RELEASED, tmp_path_factory.mktemp("released"))
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and the commit {RELEASED}")
+
+
+@pytest.fixture(scope="module")
+def room(released):
+    save(released / "key", KeyRing((MeshKey.generate(),)))
+    with LocalRoom(MODEL, common=[*FLAGS, "--mesh-key", str(released / "key")]) as room:
+        for number, layers in enumerate(HALVES, 1):
+            room.add(f"new{number}", "--layers", layers)
+            with code_from(released):
+                room.add(f"old{number}", "--layers", layers)
+        room.wait(replicas=2, timeout_s=PATIENCE_S)
+        yield room
+
+
+def keys_of(document, at=""):
+    if isinstance(document, list):
+        return {key for item in document for key in keys_of(item, at)}
+    if isinstance(document, dict):
+        return {key for name, value in document.items() for key in (f"{at}.{name}", *keys_of(value, f"{at}.{name}"))}
+    return set()
+
+
+def surface(room, name):
+    """Every JSON field and metric name of a node."""
+    with room.client(name) as client:
+        documents = {"/chain": streamed(client, max_tokens=9).final} | {path: client.get(path) for path in DOCUMENTS}
+    passing = re.compile(r"\.(events|findings|counters)\.")  # their fields depend on what has happened
+    metrics = re.findall(r"^# TYPE (.*)", httpx.get(f"{room.nodes[name].url}/metrics").text, re.MULTILINE)
+    return {key for key in keys_of(documents) if not passing.search(key)} | set(metrics)
+
+
+def test_no_field_or_metric_of_the_released_version_is_gone(room):
+    old, new = surface(room, "old1"), surface(room, "new1")
+    assert old - new == set()
+    assert "./mesh/model.boundaries" in new - old  # the two are different versions
+
+
+@pytest.mark.parametrize(("entry", "victim", "heir"), [("old1", "old2", "new2"), ("new1", "new2", "old2")])
+def test_the_other_version_takes_over_in_mid_answer(room, released, entry, victim, heir):
+    with room.client(entry) as client:
+        seen = streamed(client, route=[entry, victim], strike=lambda _: room.kill(victim), hops=(1,), after=5)
+    assert seen.tokens == expected(PROMPT, 64)
+    assert seen.final["recoveries"][-1]["to"] == heir
+    with code_from(released if victim == "old2" else HERE.parents[1]):
+        room.start(victim)
+    room.wait(replicas=2, timeout_s=PATIENCE_S)
+
+
+def test_an_upgrade_under_streams_loses_no_request(room):
+    upgraded = threading.Event()
+
+    def ask(*entries):
+        with room.client(*entries) as client:
+            while not upgraded.is_set():
+                assert streamed(client).tokens == expected(PROMPT, 64)
+
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(ask, "new1"), pool.submit(ask, "old2", "old1")]
+        try:
+            for name in ("old1", "old2"):
+                assert ended(room, name) == 0
+                room.start(name)
+                room.wait(replicas=2, timeout_s=PATIENCE_S)
+        finally:
+            upgraded.set()
+    assert [client.exception() for client in clients] == [None, None]
+    assert [name for name in room.nodes if "Traceback" in noise(room, name)] == []
+
+
+@pytest.mark.torch
+def test_a_released_state_folder_opens_whole(tmp_path):
+    """state.tar.gz is the folder of a node that served a tiny random model; state.json is what that node showed."""
+    subprocess.run(["tar", "--no-same-owner", "-xzf", HERE / "state.tar.gz", "-C", tmp_path], check=True)
+    was = json.loads((HERE / "state.json").read_text())
+    with LocalRoom("tiny") as room:
+        node = room.add("n1", "--state-dir", str(tmp_path), "--offline", "--threads", "1")
+        room.wait(timeout_s=PATIENCE_S)
+        with room.client() as client:
+            me = client.get("/mesh/peers")["self"]
+            assert (me["node_id"], me["digest"], me["epoch"]) == (was["node_id"], was["digest"], was["epoch"] + 1)
+            assert client.get("/status")["mesh_ids"] == was["mesh_ids"]
+            assert client.get("/v1/routing")["models"]["tiny"]["candidates"][0]["samples"] == was["samples"]
+            assert streamed(client, prompt=None, tokens=[3, 4, 5], max_tokens=12).tokens == was["tokens"]
+        events = {event["ev"]: event for event in node.events()}
+    assert events["stage"]["why"] == "resume"
+    assert "unproven" not in events
