@@ -1,7 +1,7 @@
-"""The command line. ``meshd start`` takes a short way to the daemon; everything else is typer's.
+"""The command line. ``meshd start`` goes straight to the daemon; typer handles every other command.
 
-Exit status: 0 done, 1 could not be done, 2 wrong usage; a few commands add their own (see their help). Errors are one line on
-stderr, never a traceback (``MESHD_TRACEBACK=1`` shows it to whoever hunts a bug).
+Exit status: 0 success, 1 failure, 2 wrong usage; a few commands add their own (see their help). Errors are one line on stderr.
+``MESHD_TRACEBACK=1`` prints the traceback instead.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def run(argv: list[str]) -> int:
-    """Run a command; its exit status."""
+    """Run a command and return its exit status."""
     from meshd.errors import MeshdError, Unauthorized, UsageError
 
     try:
@@ -31,13 +31,13 @@ def run(argv: list[str]) -> int:
     except MeshdError as error:
         if os.environ.get(_TRACEBACK):
             raise
-        of_the_key = getattr(error, "http_status", 0) == Unauthorized.status  # a node tells how HTTP clients send it
+        of_the_key = getattr(error, "http_status", 0) == Unauthorized.status  # the node's message is for HTTP clients
         tell(with_its_flag(error.message, error.param) + (", for MESHD_API_KEY" if of_the_key else ""))
         return 2 if isinstance(error, UsageError) else 1
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        # Whoever read our output has seen enough (`meshd peers | head`).
+        # The reader closed the pipe (`meshd peers | head`).
         _forget_output()
         return 0
     except OSError as error:
@@ -46,7 +46,7 @@ def run(argv: list[str]) -> int:
         tell(of_system(error))
         _forget_output()
         return 1
-    except (Exception, BaseExceptionGroup) as error:  # a fault of ours is told in one line too
+    except (Exception, BaseExceptionGroup) as error:  # internal errors get one line too
         if os.environ.get(_TRACEBACK):
             raise
         tell(f"internal error: {of_ours(error)}; {_TRACEBACK}=1 shows where it comes from")
@@ -54,7 +54,7 @@ def run(argv: list[str]) -> int:
 
 
 def _make_outputs() -> None:
-    """Somewhere to write where the caller closed it, and no error for what the terminal's encoding has no sign for."""
+    """Replace a closed stdout or stderr with /dev/null, and make stdout tolerate unencodable characters."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
@@ -71,7 +71,7 @@ def _command(argv: list[str]) -> int:
     from meshd.cli.app import run_app
 
     status = run_app(argv)
-    sys.stdout.flush()  # what cannot be written is found out here, not when the interpreter ends
+    sys.stdout.flush()  # raise write errors here, not at interpreter exit
     return status
 
 
@@ -84,6 +84,6 @@ def _output_is_lost() -> bool:
 
 
 def _forget_output() -> None:
-    """What is still in the buffer would fail again when the interpreter ends, with words of its own."""
+    """Discard unwritable output; otherwise the flush at interpreter exit prints a second error."""
     if _output_is_lost():
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,4 +1,4 @@
-"""The command table: which module answers which command."""
+"""The typer application: the command table and hints for usage errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import typer
 from meshd.cli import ask, bench, control, dashboard, demo, doctor, identity, keys, models, plan, service, tables
 from meshd.errors import UsageError
 
-_OTHER_NAMES: Final = {  # what other servers call a command of ours
+_OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
     "serve": "meshd start --model NAME",
     "run": "meshd start --model NAME, then meshd chat",
     "up": "meshd start",
@@ -78,7 +78,7 @@ app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(models.pull)
 app.command("models")(models.models)
 app.command("rm")(models.remove)
-app.command("qspec", short_help="Record anew the answers that nodes are checked with.")(models.qspec)
+app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(models.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)
 app.command("plan", short_help="Divide a model among devices that you describe.")(plan.plan)
@@ -92,7 +92,7 @@ app.add_typer(identity.app, name="identity")
 
 
 def _as_flags(argv: Sequence[str]) -> list[str]:
-    """The words as typer knows them: ``help ask`` is ``ask --help``, and ``-url`` is ``--url`` (no flag of ours has one dash)."""
+    """Normalise arguments for typer: ``help ask`` to ``ask --help``, ``-url`` to ``--url`` (no long flag has one dash)."""
     words = list(argv)
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
@@ -103,7 +103,7 @@ def _as_flags(argv: Sequence[str]) -> list[str]:
 
 
 def _cure(message: str, *, takes_words: bool) -> str:
-    """What to do about an unknown command or a word too many. ``takes_words``: the command has arguments of its own."""
+    """Return a hint for an unknown command or extra argument. ``takes_words``: the command has positional arguments."""
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
@@ -120,13 +120,13 @@ def _cure(message: str, *, takes_words: bool) -> str:
 
 
 def run_app(argv: list[str]) -> int:
-    """Run one command; its exit status. MeshdError passes through to the caller."""
+    """Run one command and return its exit status. MeshdError propagates."""
     try:
         status = app(args=_as_flags(argv), prog_name="meshd", standalone_mode=False)
     except typer.Abort:
         return 130
     except SystemExit as gone:
-        # typer and rich end the program with 1 when whoever reads its output has seen enough; that is run()'s to judge.
+        # typer and rich exit with 1 on a broken pipe; let run() choose the status.
         if isinstance(gone.__context__, BrokenPipeError):
             raise gone.__context__ from None
         raise

@@ -14,7 +14,7 @@ from meshd.cli.failure import tell
 from meshd.client import Piece, RequestFailed
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 
-# What every node takes: a value outside is the caller's, whichever node there is (tests/cli/test_usage.py compares).
+# The limits of every node, so exceeding one is a usage error (tests/cli/test_usage.py compares them).
 MAX_TOKENS: Final = 1_000_000
 MAX_TEMPERATURE: Final = 10.0
 MAX_SEED: Final = 2**63 - 1
@@ -49,7 +49,7 @@ def ask(
 ) -> None:
     """Ask one question and print the answer as it comes. With several --url, it continues at the next node if one dies."""
     text = typed(lambda stdin: stdin.read()) if prompt == "-" else text_of(prompt, "PROMPT")
-    if not (text if raw else text.strip()):  # a script's variable or file that holds nothing
+    if not (text if raw else text.strip()):  # usually an empty variable or file in a script
         raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: there is nothing to answer")
     system = text_of(system, "--system") if system else None
     if raw and system:
@@ -94,11 +94,13 @@ def chat(
             try:
                 final = _print_stream(room.chat(messages, said, max_tokens=max_tokens, temperature=temperature))
                 if final is not None and final["finish_reason"] == "length":
-                    typer.echo(_why_cut(final, max_tokens), err=not sys.stdin.isatty())  # a script's output is answers
+                    typer.echo(
+                        _why_cut(final, max_tokens), err=not sys.stdin.isatty()
+                    )  # scripts get only answers on stdout
             except KeyboardInterrupt:
                 typer.echo(" [stopped]")
             except MeshdError as error:
-                if not sys.stdin.isatty():  # a script hears of it by the exit status
+                if not sys.stdin.isatty():  # a script needs the exit status
                     raise
                 full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
                 tell(f"{error.message}; {_AFRESH}" if full else error.message)
@@ -114,7 +116,7 @@ def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | N
     final = None
     begun = False
     try:
-        with closing(answer) as pieces:  # whoever interrupts it ends the request
+        with closing(answer) as pieces:  # an interrupt cancels the request
             for piece in pieces:
                 if piece.text:
                     sys.stdout.write(piece.text)
@@ -122,14 +124,14 @@ def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | N
                     begun = True
                 final = piece.final or final
     except MeshdError:
-        sys.stdout.write("\n" if begun else "")  # what went wrong gets a line of its own
+        sys.stdout.write("\n" if begun else "")  # start the error on a new line
         raise
     sys.stdout.write("\n")
     return final
 
 
 def route_line(answer: Mapping[str, Any]) -> str:
-    """Who computed an answer, in a line: ``n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s, recovered 1x``."""
+    """Format an answer's route: ``n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s``, then any recoveries."""
     hops = " -> ".join(
         f"{hop['name']} {hop['layers'][0]}..{hop['layers'][1]} {hop.get('compute_ms', 0):.1f} ms"
         for hop in answer["route"]

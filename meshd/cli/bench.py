@@ -1,8 +1,8 @@
-"""``meshd bench``: what a room does for its clients, measured from outside.
+"""``meshd bench``: measure a room's latency and throughput from the client side.
 
-Rows are labelled cold (the first request of a prompt) or warm, with model, dtype, nodes, route and the power state of the room
-(on mains, on battery, mixed, or unknown where no device knows: laptops slow down on battery, and a figure without that is half
-a figure). Rows with several clients are compared with one client under the same clock.
+Rows are labelled cold (the first request of a prompt) or warm, with model, dtype, nodes, route and power state. The power state
+(mains, battery, mixed or unknown) matters because laptops slow down on battery. Rows with several clients are compared with one
+client timed the same way.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from meshd.cli.common import Json, Url, connect, console, everybody
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 
-# Text to go on with: to a question without a chat template a model may say nothing (SmolLM2 ends half of such answers at once).
+# A text to continue: without a chat template a question may get an empty answer (half of the time with SmolLM2).
 PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse supervisor who"
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One request: seconds to the first token and in all, tokens, and who computed them."""
+    """One request: time to first token, total time, token count and route."""
 
     first_s: float
     total_s: float
@@ -42,7 +42,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What came of some clients' requests in ``wall_s``. ``failures``: what those that failed were told."""
+    """The results of one run lasting ``wall_s``. ``failures`` holds the error messages."""
 
     samples: Sequence[Sample]
     failures: Sequence[str]
@@ -68,7 +68,7 @@ def bench(
     levels = _levels(concurrency)
     with connect(url) as room:
         label = label_of(room.get("/mesh/peers"), room.get("/mesh/hive"))
-        first = random.SystemRandom().randrange(1 << 20)  # not the prompts of an earlier run, which the room may know
+        first = random.SystemRandom().randrange(1 << 20)  # avoid prompts cached by an earlier run
         cold = _ask(room, first, max_tokens)
     alone = _together(url, first, 1, requests, max_tokens)
     rows = [
@@ -90,7 +90,7 @@ def bench(
 
 
 def label_of(peers: Mapping[str, Any], hive: Mapping[str, Any]) -> dict[str, Any]:
-    """What was measured: model, dtype, nodes and the power state."""
+    """Return the benchmark's label: model, dtype, nodes and power state."""
     nodes = everybody(peers)
     mains = [peer["status"].get("on_ac") for peer in nodes if peer["state"] == "alive" and peer.get("status")]
     known = {value for value in mains if value is not None}
@@ -121,10 +121,11 @@ def _ask(room: Client, number: int, max_tokens: int) -> Sample:
 
 
 def _together(urls: Sequence[str] | None, first: int, clients: int, requests: int, max_tokens: int) -> Measured:
-    """So many clients at once, each with a prompt of its own that the room knows already.
+    """Run concurrent clients, each with its own already cached prompt.
 
-    The clock runs from the moment when all of them are ready to the last answer: making a client takes as long as a short
-    answer, and one client alone would seem slower than it is."""
+    Timing runs from when all clients are ready to the last answer. Creating a client takes as long as a short answer, which would
+    make a single client look too slow.
+    """
     began: list[float] = []
     samples: list[Sample] = []
     failures: list[str] = []
@@ -132,7 +133,7 @@ def _together(urls: Sequence[str] | None, first: int, clients: int, requests: in
 
     def client(room: Client, number: int) -> None:
         try:
-            with suppress(MeshdError):  # what is wrong will be said of the requests that count
+            with suppress(MeshdError):  # warm-up; the timed requests report any error
                 _ask(room, number, 1)
         finally:
             ready.wait()

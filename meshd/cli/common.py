@@ -1,4 +1,4 @@
-"""How a command reaches a room: ``--url``, the key, ``--json``, and what it prints when it is watched."""
+"""Shared command helpers: common options, connecting to a room, input validation, output and progress bars."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
 ]
 
-# What is printed came from elsewhere: to markup [fd00::2]:8091 would be a style and a port, and :100: a picture.
+# Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji.
 _PLAIN: Final[Mapping[str, Any]] = {"markup": False, "emoji": False, "highlight": False}
 console = Console(width=None if sys.stdout.isatty() else 160, **_PLAIN)
 notes = Console(stderr=True, width=None if sys.stderr.isatty() else 160, **_PLAIN)
@@ -81,9 +81,9 @@ def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = 
 
 
 def urls_of(given: Iterable[str] | None, flag: str = "--url") -> list[str]:
-    """The addresses of a flag, each with its scheme. Raises UsageError naming it."""
+    """Return a flag's addresses as URLs. Raises UsageError naming the flag."""
     found = [part for url in given or [DEFAULT_URL] for part in url.replace(",", " ").split()]
-    if not found:  # a script's variable that holds nothing: this device's own node is not what was meant
+    if not found:  # probably an empty variable in a script, so do not default to the local node
         raise UsageError(f"{flag}: no address given")
     found = [re.sub(r"^(https?)(:/+|//+)", r"\1://", url, flags=re.IGNORECASE) for url in found]  # http:/n1, http//n1
     urls = [base_of(url if "://" in url else f"http://{url}") for url in found]
@@ -97,7 +97,7 @@ def api_key(state: Path) -> str | None:
     """MESHD_API_KEY, else the key derived from the mesh key in the state folder, else none. No message shows a key."""
     given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
     if given and not is_sendable(given):
-        raise UsageError("MESHD_API_KEY holds a space, a line's end or another character that no key has")
+        raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")
     if given:
         return given
     told = os.environ.get("MESHD_MESH_KEY")
@@ -105,20 +105,20 @@ def api_key(state: Path) -> str | None:
     try:
         found = is_there(path, "MESHD_MESH_KEY" if told else "--state-dir (MESHD_STATE_DIR)")
         return mesh_key.load(path).api_key() if found else None
-    except StateError as error:  # its flag is not this command's
+    except StateError as error:  # drop the error's flag, which this command lacks
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None
 
 
 def everybody(peers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """The nodes of ``/mesh/peers``, the one that was asked first; while it starts it is not yet among them."""
+    """Return the nodes of ``/mesh/peers``, the queried node first. It is absent while it starts."""
     return [peer for peer in (peers["self"], *peers["peers"]) if peer is not None]
 
 
-# --- what people type -------------------------------------------------------------------------------------------------
+# --- user input -------------------------------------------------------------------------------------------------------
 
 
 def text_of(given: str, what: str) -> str:
-    """Text that can be sent. Raises UsageError for bytes that are no UTF-8, which Python hands on as halves of characters."""
+    """Validate UTF-8 text. Raises UsageError for invalid bytes, which Python passes on as lone surrogates."""
     try:
         given.encode()
     except UnicodeEncodeError:
@@ -127,14 +127,14 @@ def text_of(given: str, what: str) -> str:
 
 
 def model_name(given: str) -> str:
-    """A name that a model in the store may have. Raises UsageError for any other text: there can be no such model."""
+    """Validate a model name for the store. Raises UsageError."""
     if not is_model_name(without_host(given)):
         raise UsageError(f"{given[:200]!r} is not the name of a model, as `meshd models` shows it")
     return given
 
 
 def typed(read: Callable[[TextIO], str]) -> str:
-    """What ``read`` takes from standard input. Raises UsageError as `text_of`."""
+    """Read standard input with ``read``. Raises UsageError like `text_of`."""
     if sys.stdin is None:
         raise UsageError("standard input is closed")
     try:
@@ -143,7 +143,7 @@ def typed(read: Callable[[TextIO], str]) -> str:
         raise UsageError("standard input is not UTF-8 text") from None
 
 
-# --- what is printed --------------------------------------------------------------------------------------------------
+# --- output -----------------------------------------------------------------------------------------------------------
 
 
 def show(
@@ -159,7 +159,7 @@ def show(
     if not watch:
         console.print(draw(document))
         return document
-    if not console.is_terminal:  # a pipe or a file gets each table below the one before: nothing could be drawn over
+    if not console.is_terminal:  # a pipe or file cannot be redrawn, so append each table
         with suppress(KeyboardInterrupt):
             while True:
                 console.print(draw(document))
@@ -168,7 +168,7 @@ def show(
         return document
     with (
         Live(draw(document), console=console, screen=False, refresh_per_second=4) as live,
-        suppress(KeyboardInterrupt),  # its end, not a failure
+        suppress(KeyboardInterrupt),  # the normal way to stop
     ):
         while True:
             time.sleep(every_s)
@@ -178,15 +178,16 @@ def show(
 
 
 # --- progress bars ----------------------------------------------------------------------------------------------------
-# Progress of work on a model, which only reports bytes: bars on a terminal, a line now and then in a pipe or a file.
 
 LINE_EVERY_S: Final = 5.0
 
 
 @contextmanager
 def bars() -> Iterator[Progress]:
-    """Show each stage of work on a model; on stderr, so that ``--json`` stays one document. Nothing is written before there is
-    progress: what is refused at once is told in one line."""
+    """Show byte progress for each stage of work on a model: bars on a terminal, otherwise occasional lines.
+
+    Writes to stderr, so ``--json`` stays one document. Output starts with the first progress, so an early error stays one line.
+    """
     if not notes.is_terminal:
         yield lines(lambda line: typer.echo(line, err=True))
         return

@@ -1,4 +1,4 @@
-"""``meshd drain`` and ``meshd resume``: hand over running work, and take work again."""
+"""``meshd drain | resume | wait``: hand over running work, take work again, or block a script until the room is ready."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def drain(
 
 
 def _running(status: Mapping[str, Any]) -> str:
-    """What the node has not handed over yet."""
+    """Describe the work that the node has not handed over yet."""
     kinds = {"requests that it answers": status.get("owned"), "sessions through its layers": status.get("relayed")}
     return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
 
@@ -42,7 +42,6 @@ def resume(url: Url = None) -> None:
 
 
 # --- meshd wait -------------------------------------------------------------------------------------------------------
-# ``meshd wait``: for scripts that must not go on before the room is there.
 
 _REFUSED: Final = (Unauthorized.status, Forbidden.status)
 
@@ -54,7 +53,7 @@ def wait(
     replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
     timeout: Timeout = 60.0,
 ) -> None:
-    """Wait until the room is ready. After the timeout, exit with 1 and say what is missing."""
+    """Wait until the room is ready. After the timeout, print what is missing and exit with 1."""
     give_up = time.monotonic() + timeout
     while True:
         try:
@@ -62,7 +61,7 @@ def wait(
                 lacking = _lacking(room, ready=ready, nodes=nodes, replicas=replicas)
         except MeshdError as error:
             if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
-                raise  # of this device or its caller: no wait cures it
+                raise  # waiting cannot fix a local or authorisation error
             lacking = error.message
         if not lacking:
             return

@@ -36,7 +36,7 @@ def dashboard(
 
 
 def _needs_key(base: str) -> bool:
-    """Ask without a key. Raises NoEntry, RequestFailed for what is no node's page."""
+    """Return whether the node requires a key. Raises NoEntry, or RequestFailed if the server is not a node."""
     with Client(base, timeout_s=_ANSWER_S) as room:
         try:
             room.get("/status")

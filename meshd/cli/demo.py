@@ -1,4 +1,4 @@
-"""``meshd demo``: a whole mesh of real daemons on loopback, and what it does when one of them is killed."""
+"""``meshd demo``: run a mesh of real daemons on loopback and show failover when one is killed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def demo(
             help="Seconds of random kills, freezes and (as root) cuts.",
         ),
     ] = 0,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave the room running and say what to try.")] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave the room running and print what to try.")] = False,
     prompt: Annotated[str, typer.Option("--prompt", help="What to ask.")] = DEFAULT_PROMPT,
     model: Annotated[str, typer.Option("--model", help="Which model (pulled if absent).")] = "smollm2-135m",
     max_tokens: Annotated[int, typer.Option("--max-tokens", min=8, help="Longest answer.")] = 64,
@@ -70,8 +70,10 @@ def demo(
 
 @contextmanager
 def _ended_by_signals() -> Iterator[None]:
-    """`kill` and a terminal that is closed end the room as Ctrl-C does: its daemons would outlive this process otherwise. What
-    is ignored (nohup) stays so."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the daemons do not outlive this process.
+
+    Ignored signals (nohup) stay ignored.
+    """
 
     def end(*_: object) -> None:
         raise KeyboardInterrupt
@@ -106,7 +108,7 @@ def _start(room: LocalRoom, spec: ModelSpec, count: int) -> None:
 
 
 def _places(spec: ModelSpec, count: int) -> dict[str, LayerRange | None]:
-    """Who holds what: halves in turn; of few nodes some hold all, so that each layer has a second holder."""
+    """Assign alternating halves of the model. In small rooms some nodes hold all of it, so each layer has two replicas."""
     whole, middle = LayerRange(0, spec.num_layers), spec.num_layers // 2
     if count == 2 or middle == 0:
         return {f"n{i + 1}": whole for i in range(count)}
@@ -126,10 +128,11 @@ def _show_hive(room: LocalRoom) -> None:
 def _answer(
     room: LocalRoom, prompt: str, max_tokens: int, *, alone: bool, calm: Mapping[str, Any] | None = None
 ) -> Mapping[str, Any]:
-    """One streamed answer through the first node.
+    """Stream one answer through the first node.
 
-    ``calm`` is the undisturbed answer: after a third of its tokens a replica of the route is killed. ``alone``: a node
-    holds all layers, so the second is asked to compute them, lest the entry do it."""
+    Given ``calm``, the undisturbed answer, kill a replica on the route after a third of its tokens. ``alone``: the entry holds
+    all layers, so pin the route to the second node.
+    """
     _say(f"asking: {prompt}" if calm is None else "asking again, and killing a replica in mid-answer")
     route = ["n2"] if alone else None
     final: Mapping[str, Any] = {}
@@ -180,7 +183,7 @@ def _show_comparison(room: LocalRoom, calm: Mapping[str, Any], stormy: Mapping[s
 def _chaos(
     struck: Struck, places: Mapping[str, LayerRange | None], prompt: str, max_tokens: int, seconds: float
 ) -> None:
-    """Strikes at random, one replica of each range left, under a steady stream from every entry."""
+    """Inject random faults under steady load on every entry, keeping one replica of each range."""
     _say(f"{seconds:g} s of chaos: {', '.join(struck.kinds)}")
     real = not struck.room.model.startswith("hash:")
     load = Workload(
@@ -206,7 +209,7 @@ def _chaos(
 
 
 def _chaos_in_a_box(model: str, store: Path | None, count: int, prompt: str, max_tokens: int, seconds: float) -> None:
-    """On hosts of their own, which can also lose their network."""
+    """Run chaos in network namespaces, which adds network faults."""
     places = _places(ensure(model)[0], count)
     _say(f"starting {count} hosts in network namespaces")
     with _ended_by_signals(), boxed(model, places, "--threads", "1", store=store) as box:

@@ -1,6 +1,6 @@
-"""``meshd doctor``: what is wrong or slow in the room, and the command that cures it.
+"""``meshd doctor``: report what is wrong or slow in the room, with the command that fixes it.
 
-The findings are `meshd.doctor`'s; this module fetches the documents, tries the peers' addresses from here, and prints.
+`meshd.doctor` produces the findings. This module fetches the documents, probes the peers and prints.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ def doctor(
         bool, typer.Option("--probe/--no-probe", help="Try every peer's addresses and clock from here.")
     ] = True,
 ) -> None:
-    """Find what is wrong or slow, with the command that mends it. Exit with 0 if nothing is, 3 if something is, 1 on failure."""
+    """Find what is wrong or slow, with the command that fixes it.
+
+    Exit with 0 if nothing is found, 3 if something is, 1 on failure.
+    """
     with connect(url, timeout_s=10) as room:
         document = room.get("/mesh/room?events=1")
     peers = document["peers"]
@@ -67,7 +70,7 @@ def doctor(
 
 
 def shown(hive: Mapping[str, Any], found: Iterable[Finding], hanging: Iterable[Mapping[str, Any]]) -> RenderableType:
-    """A block a finding, then what would be gone without each node."""
+    """Render the findings, then the layers that would be lost with each node."""
     lines: list[RenderableType] = [headline(hive)]
     for finding in found:
         lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
@@ -83,11 +86,11 @@ def shown(hive: Mapping[str, Any], found: Iterable[Finding], hanging: Iterable[M
     return Group(*lines, *(Text(line) for line in gone))
 
 
-# --- trying -----------------------------------------------------------------------------------------------------------
+# --- probes -----------------------------------------------------------------------------------------------------------
 
 
 def probes(peers: Iterable[Mapping[str, Any]], me: Mapping[str, Any] | None) -> list[Probe]:
-    """Every living peer tried from here, several at once."""
+    """Probe all live peers concurrently from this machine."""
     living = [peer for peer in peers if peer["state"] in ("alive", "suspect", "draining")]
     off_host = not _loopback(str((me or {}).get("mesh") or ""))
     with ThreadPoolExecutor(_AT_ONCE) as pool:
@@ -97,14 +100,14 @@ def probes(peers: Iterable[Mapping[str, Any]], me: Mapping[str, Any] | None) -> 
 def _probe(peer: Mapping[str, Any], off_host: bool) -> Probe:
     mesh, http = str(peer.get("mesh") or ""), _http_base(peer)
     outcome, offset = ("", None)
-    # A page that listens on its own device only is a choice, not a fault.
+    # HTTP bound to loopback is a choice, not a fault.
     if http and not (off_host and _loopback(http.removeprefix("http://"))):
         outcome, offset = _try_http(http)
     return Probe(str(peer["name"]), http=outcome, mesh=_try_tcp(mesh) if mesh else "", clock_offset_s=offset)
 
 
 def _http_base(peer: Mapping[str, Any]) -> str:
-    """Where its HTTP is: what listens everywhere is reached where its links are."""
+    """Return a peer's HTTP base URL, using its mesh host in place of a wildcard address."""
     try:
         http = Endpoint.parse(str(peer.get("http") or "").removeprefix("http://"))
         host = Endpoint.parse(str(peer.get("mesh") or "")).host if http.host in ("0.0.0.0", "::") else http.host
@@ -122,7 +125,7 @@ def _try_http(base: str) -> tuple[str, float | None]:
         return "timeout", None
     except httpx.ConnectError as error:
         return "refused" if "refused" in str(error) else str(error), None
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:  # its address, its answer, its date
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:  # bad address, response or date
         return str(error) or type(error).__name__, None
 
 

@@ -1,4 +1,4 @@
-"""What went wrong, in a line on stderr."""
+"""One-line error messages for stderr."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ _WRITING = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EIO)
 
 
 def tell(message: str) -> None:
-    """One line, whatever others put into the message: a room's error may hold line ends and a terminal's commands."""
+    """Print an error as one line. Remote messages may contain newlines and terminal escapes, which are replaced."""
     line = "; ".join(part.strip() for part in message.splitlines() if part.strip())
     print(f"meshd: {''.join(char if char.isprintable() else '?' for char in line)}", file=sys.stderr)
 
 
 def with_its_flag(message: str, param: str | None) -> str:
-    """The flag to change stands in every message about it."""
+    """Prefix the message with the flag at fault, unless it already names it."""
     return f"{param}: {message}" if param and param.startswith("--") and param not in message else message
 
 
 def of_system(error: OSError) -> str:
-    """What the system said, and of which file."""
+    """Format an OSError with its file name."""
     reason = error.strerror or str(error) or type(error).__name__
     if error.filename is not None:
         return f"{os.fsdecode(error.filename)}: {reason}"
@@ -31,7 +31,7 @@ def of_system(error: OSError) -> str:
 
 
 def of_ours(error: BaseException) -> str:
-    """Kind, words and place of what nobody expected; of a group its first."""
+    """Format an unexpected exception (of a group, the first) as type, message and location."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     places = traceback.extract_tb(error.__traceback__)

@@ -24,7 +24,7 @@ def _path(state: Path | None, given: Path | None) -> Path:
 
 
 def _with(path: Path, *keys: MeshKey) -> KeyRing:
-    """The ring of a file and these keys; the keys alone where there is no file yet."""
+    """Return the file's key ring, if it exists, with these keys added."""
     ring = mesh_key.load(path) if is_there(path, "--mesh-key") else KeyRing(keys[:1])
     for key in keys:
         ring = ring.add(key)
@@ -32,7 +32,7 @@ def _with(path: Path, *keys: MeshKey) -> KeyRing:
 
 
 def _keyless(path: Path, state: Path) -> str:
-    """What to do about a daemon that runs without any key, and so listens to this device only; "" if there is none."""
+    """Return a restart hint if a daemon runs without a key (and so on loopback only), else ""."""
     pid = None if is_there(path, "--mesh-key") else holder_of(state)
     return f"meshd (process {pid}) runs without a key: stop it and start it again" if pid else ""
 

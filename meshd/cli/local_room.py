@@ -1,7 +1,7 @@
-"""A room of real daemons on loopback: what the demo shows, the tests drive and the benchmarks measure.
+"""A room of real daemons on loopback, for the demo, tests and benchmarks.
 
-Each node is a process of its own with its own state folder, ports and log, exactly as on its own device, except that the nodes
-read one model store (their shards are mapped from one physical copy). Nodes are ended by pid, never by name.
+Each node is a separate process with its own state folder, ports and log. The nodes share one model store, so their shards are
+mapped from one physical copy. Nodes are stopped by pid, never by name.
 """
 
 from __future__ import annotations
@@ -28,8 +28,7 @@ from meshd.errors import LocalError, MeshdError
 
 @dataclass(slots=True)
 class LocalNode:
-    """One daemon. ``flags`` are its own; addresses stay the same over restarts, as a device's would. ``within`` are the words
-    before its command (a namespace to run in)."""
+    """One daemon with its own ``flags``. Its addresses survive restarts. ``within``: a command prefix to enter a namespace."""
 
     name: str
     home: Path
@@ -46,7 +45,7 @@ class LocalNode:
 
     @property
     def log(self) -> Path:
-        return self.home.parent / f"{self.name}.log"  # beside the state folder: it outlives a wiped one
+        return self.home.parent / f"{self.name}.log"  # outside the state folder, to survive a wipe
 
     @property
     def alive(self) -> bool:
@@ -86,7 +85,7 @@ class LocalRoom:
     def add(
         self, name: str, *flags: str, host: str | None = None, join: bool = True, within: Sequence[str] = ()
     ) -> LocalNode:
-        """Make a node and start it; it joins the first one. A node ``within`` a host of its own has the usual ports."""
+        """Create and start a node that joins the first one. A node ``within`` its own namespace uses the default ports."""
         host = host or self.host
         where = f"[{host}]" if ":" in host else host
         ports = (HTTP_PORT, MESH_PORT) if within else free_ports(host, 2)
@@ -124,7 +123,7 @@ class LocalRoom:
         node.starts += 1
 
     def signal(self, name: str, number: int) -> None:
-        """Send a signal to the daemon and, for the unkind ones, to its workers too (a device dies as a whole)."""
+        """Signal the daemon. SIGKILL, SIGSTOP and SIGCONT also go to its workers, as a device fails as a whole."""
         node = self.nodes[name]
         if node.process is None or node.process.poll() is not None:
             return
@@ -138,19 +137,19 @@ class LocalRoom:
             node.process.wait(10)
 
     def kill(self, name: str) -> None:
-        """The device loses power."""
+        """Simulate a power loss."""
         self.signal(name, signal.SIGKILL)
 
     def freeze(self, name: str) -> None:
-        """The device hangs."""
+        """Simulate a hang."""
         self.signal(name, signal.SIGSTOP)
 
     def thaw(self, name: str) -> None:
-        """The device goes on as if nothing had been."""
+        """Resume a frozen node."""
         self.signal(name, signal.SIGCONT)
 
     def wipe(self, name: str) -> None:
-        """The device loses power and all it knew, its own identity too."""
+        """Kill a node and erase its state, including its identity."""
         node = self.nodes[name]
         self.kill(name)
         shutil.rmtree(node.home)
@@ -166,10 +165,11 @@ class LocalRoom:
     def wait(
         self, *, nodes: int | None = None, replicas: int = 1, timeout_s: float = 60.0, at: Sequence[str] = ()
     ) -> None:
-        """Until every node (or those in ``at``) sees so many nodes and every layer held so often. Raises LocalError after
-        ``timeout_s`` without progress, or when the node ends, with what it lacked and the tail of its log.
+        """Wait until every node (or those in ``at``) sees ``nodes`` nodes and ``replicas`` replicas of each layer.
 
-        Progress is what was never seen before: an engine that dies and loads again makes none."""
+        Raises LocalError, with the unmet condition and the log tail, if a node exits or after ``timeout_s`` without progress.
+        Only new loading states count as progress, so an engine in a crash loop times out.
+        """
         want = nodes if nodes is not None else sum(node.alive for node in self.nodes.values())
         give_up, shown = time.monotonic() + timeout_s, set[str]()
         for name in at or [name for name, node in self.nodes.items() if node.alive]:
@@ -198,7 +198,7 @@ class LocalRoom:
 
 
 def _lacking(client: Client, nodes: int, replicas: int) -> str:
-    """What one node still waits for; "" when it sees all of it."""
+    """Return the condition that a node has not met yet, or ""."""
     try:
         state, hive = client.get("/status"), client.get("/mesh/hive")
     except MeshdError as error:
@@ -213,7 +213,7 @@ def _lacking(client: Client, nodes: int, replicas: int) -> str:
 
 
 def _loading(client: Client) -> set[str]:
-    """How far each node of the room is with its layers, as one of them shows it."""
+    """Return every node's loading state, as one node reports it."""
     try:
         room = client.get("/mesh/peers")
     except MeshdError:
@@ -247,7 +247,7 @@ def _family(host: str) -> socket.AddressFamily:
 
 
 def _children(pid: int) -> list[int]:
-    """Pids below ``pid``, from /proc; empty where there is none."""
+    """Return the descendants of ``pid``; empty without /proc."""
     found: list[int] = []
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():

@@ -1,4 +1,4 @@
-"""``meshd pull | models | rm``: the model store of this device."""
+"""``meshd pull | models | rm | qspec``: manage this device's model store and record reference results."""
 
 from __future__ import annotations
 
@@ -104,14 +104,14 @@ def remove(
 
 
 def _server_of(model: StoredModel, state: Path) -> str | None:
-    """The process of the node in ``state``, if it serves the model in any dtype."""
+    """Return the pid of the node in ``state`` if it serves the model in any dtype."""
     dtypes = TORCH if model.spec.dtype in TORCH else (model.spec.dtype,)
     held = any(service.read_last_range(state, as_dtype(model.spec, dtype).digest) for dtype in dtypes)
     return holder_of(state) if held else None
 
 
 def ensure(name: str) -> tuple[ModelSpec, Path | None]:
-    """A model by name, pulled if absent, and the store it is in (None: the rehearsal model needs none)."""
+    """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
     if is_hash_model(name):
         return parse_hash_model(name).spec, None
     store = ModelStore.under(state_dir(None))
@@ -168,7 +168,6 @@ def _document(model: StoredModel) -> dict[str, object]:
 
 
 # --- meshd qspec ------------------------------------------------------------------------------------------------------
-# ``meshd qspec``: record what an honest node computes for the golden prompts, in a process that has the model's engine.
 
 
 def qspec(
@@ -194,15 +193,18 @@ def qspec(
 
 
 def can_record(dtype: str) -> bool:
-    """True where the engine of models of that dtype is installed."""
+    """Return whether the engine for this dtype is installed."""
     return engine_of(dtype).installed
 
 
 def record(
     folder: Path, out: Path | None = None, progress: Progress = lambda *_: None, *, draft: Path | None = None
 ) -> Path:
-    """Record in a child process; the file. ``progress`` hears of the model's bytes. What an interrupted recording has so far
-    stays in ``draft``, for the next one. LocalError with the child's last words."""
+    """Record the qspec (a correct node's results for the golden prompts) and return its path.
+
+    A child process runs the model's engine. ``progress`` counts model bytes. An interrupted recording resumes from ``draft``.
+    Raises LocalError with the child's last line of stderr.
+    """
     size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
     command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
     if out is not None:
@@ -217,7 +219,7 @@ def record(
             if done.isdigit() and total.strip().isdigit():
                 progress("qspec", int(done) * size // int(total), size)
         said = child.stderr.read().strip().splitlines()
-    if draft is not None and child.returncode in (0, 1):  # done, or refused: the next one would be, too
+    if draft is not None and child.returncode in (0, 1):  # finished, or refused as a retry would be
         shutil.rmtree(draft.parent, ignore_errors=True)
     if child.returncode != 0:
         raise LocalError(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")

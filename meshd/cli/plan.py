@@ -1,4 +1,4 @@
-"""``meshd elect`` and ``meshd plan``: who should hold what, asked of a live room or of one that does not exist."""
+"""``meshd elect`` and ``meshd plan``: compute layer assignments for a live or a hypothetical room."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
-EXTRA = 3  # every range has its target already
+EXTRA = 3  # exit status: every range already has its target replicas
 _ME = NodeId("f" * 32)
 
 
@@ -107,14 +107,14 @@ def plan(
         typer.echo(json.dumps({**_document(spec, found), "without": without}, indent=2))
     else:
         if without is not None:
-            typer.echo(f"without node {without}, and before anybody has moved:")
+            typer.echo(f"without node {without}, before any rebalancing:")
         _draw(spec, found)
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
 
 
 def spec_of(document: Mapping[str, Any]) -> ModelSpec:
-    """The sizes of a model as ``/mesh/model`` tells them: all that an election needs."""
+    """Build a ModelSpec from ``/mesh/model``, with just the sizes an election needs."""
     embed, head = int(document["embed_bytes"]), int(document["head_bytes"])
     return ModelSpec(
         name=document["model"],

@@ -1,8 +1,8 @@
 """``meshd service``: start this device's node at boot, and keep it running.
 
-With systemd a unit (the system's, or the user's own with ``--user``): it waits until the daemon says that it is up, and starts it
-anew when it dies or hangs. Without systemd a script that keeps it running, started by cron at boot. Settings belong into
-``meshd.toml`` in the state folder: a service has no flags of its own.
+With systemd it installs a system unit, or a user unit with ``--user``. systemd waits for the daemon's readiness notification and
+restarts it if it dies or hangs. Without systemd, cron starts a supervisor script at boot. A service has no flags: settings belong
+in ``meshd.toml`` in the state folder.
 """
 
 from __future__ import annotations
@@ -42,8 +42,10 @@ User = Annotated[bool, typer.Option("--user", help="A service of your own, which
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """What would start meshd here. ``kind``: ``systemd``, ``systemd --user`` or ``cron``; ``file``: the unit or the script;
-    ``runs_as``: whose node it is."""
+    """This device's boot service.
+
+    ``kind``: ``systemd``, ``systemd --user`` or ``cron``. ``file``: the unit or script. ``runs_as``: the node's user.
+    """
 
     kind: str
     file: Path
@@ -92,7 +94,7 @@ def install(user: User = False, state: StateDir = None) -> None:
 
 @app.command()
 def uninstall(user: User = False, state: StateDir = None) -> None:
-    """Stop the node and start it no more. The state folder stays."""
+    """Stop the node and remove the service. The state folder stays."""
     service = _service(user=user, state=state)
     if not service.file.exists():
         typer.echo("not installed")
@@ -139,11 +141,11 @@ def describe(service: Service) -> dict[str, Any]:
     }
 
 
-# --- which kind -------------------------------------------------------------------------------------------------------
+# --- service kind -----------------------------------------------------------------------------------------------------
 
 
 def has_systemd() -> bool:
-    """systemd runs this device."""
+    """Return whether systemd is the init system."""
     return Path("/run/systemd/system").is_dir()
 
 
@@ -158,7 +160,7 @@ def _service(*, user: bool, state: Path | None) -> Service:
 
 
 def _state_of(owner: str) -> Path:
-    """The state folder of whoever called sudo: his keys and models are there."""
+    """Return the owner's state folder. Under sudo, the keys and models are in the calling user's."""
     if owner == getpass.getuser():
         return default_state_dir()
     return Path(pwd.getpwnam(owner).pw_dir) / ".local/share/meshd"
@@ -173,7 +175,7 @@ def _check_rights(service: Service) -> None:
 
 
 def _check_free(service: Service) -> None:
-    """A daemon that was started by hand would keep the service's own from starting."""
+    """Refuse if a manually started daemon would block the service from starting."""
     if not service.file.exists() and (pid := holder_of(service.state)):
         raise LocalError(
             f"meshd runs here already (process {pid}): stop it, with Ctrl-C in its terminal, then run this again"
@@ -181,7 +183,7 @@ def _check_free(service: Service) -> None:
 
 
 def _program() -> Path:
-    """The console script of this installation: a service has no PATH to find it on."""
+    """Return the full path of the console script; a service has no PATH to find it on."""
     program = Path(sys.executable).with_name("meshd")
     if not program.exists():
         raise LocalError(f"no {program}: install meshd with pip into the environment of {sys.executable}")
@@ -201,7 +203,7 @@ def _install_unit(service: Service) -> None:
     _must([*service.systemctl, "enable", "meshd"])
     _must([*service.systemctl, "restart", "meshd"], timeout_s=_STOP_S + 90)
     if not of_system and run(["loginctl", "enable-linger"]).code:
-        typer.echo("it starts at your login, not at boot: `sudo loginctl enable-linger $USER` cures that", err=True)
+        typer.echo("it starts at your login, not at boot: `sudo loginctl enable-linger $USER` fixes that", err=True)
 
 
 def _must(words: list[str], *, timeout_s: float = 60.0) -> None:
@@ -224,7 +226,7 @@ def _install_cron(service: Service) -> None:
     service.file.chmod(0o700)
     _set_cron(boot_files.cron_table(_cron_now(), home))
     _end_supervisor(service)
-    # In a session of its own and nobody's child: it stays when this process goes.
+    # Detach the script (new session, orphaned) so that it outlives this process.
     subprocess.run(  # noqa: S603 - our own script
         ["/bin/sh", "-c", '"$0" </dev/null >/dev/null 2>&1 &', str(service.file)], start_new_session=True, check=True
     )
@@ -232,7 +234,7 @@ def _install_cron(service: Service) -> None:
 
 def _cron_now() -> str:
     table = run(["crontab", "-l"])
-    return table.text if table.code == 0 else ""  # no crontab yet is an error to crontab
+    return table.text if table.code == 0 else ""  # crontab -l fails if there is no crontab yet
 
 
 def _set_cron(table: str) -> None:
@@ -252,7 +254,7 @@ def _supervisor(service: Service) -> int | None:
 
 
 def _end_supervisor(service: Service) -> None:
-    """It passes SIGTERM on to the daemon and ends after it."""
+    """Stop the supervisor script, which forwards SIGTERM to the daemon and exits after it."""
     pid = _supervisor(service)
     if pid is None:
         return

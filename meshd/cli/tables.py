@@ -1,4 +1,4 @@
-"""``meshd peers | hive | routes | status``: the reading endpoints as tables."""
+"""``meshd peers | hive | routes | status``: the read-only endpoints as tables."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshd.cli.common import Json, Url, Watch, connect, everybody, show
 from meshd.doctor.layers import absent, summary
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
-_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # of a node's status
+_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
 _SPARE: Final = ("free", "tok/s", "queue", "rtt", "heard")
 _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
@@ -68,12 +68,12 @@ def _layers(pair: Any) -> str:
 
 
 def peers_table(document: Mapping[str, Any]) -> RenderableType:
-    """A row a node."""
+    """Render one row per node."""
     return _Fitting([_peer_row(peer, is_asked=peer is document["self"]) for peer in everybody(document)])
 
 
 def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Text]:
-    """What is said of a node, by heading."""
+    """Return a node's cells by heading."""
     health = peer.get("status") or {}
     admitted = {True: "yes", False: f"no: {peer.get('admission') or ''}", None: "not yet"}[peer.get("admitted")]
     return {
@@ -92,8 +92,10 @@ def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Tex
 
 
 class _Fitting:
-    """Rows of the same headings as a table. Where not all fit, those of `_SPARE` are left out one by one: a terminal of 80
-    columns shows the rest whole instead of the beginning of everything."""
+    """A table that drops the `_SPARE` columns one by one until it fits.
+
+    An 80-column terminal then shows the rest in full instead of truncating every cell.
+    """
 
     def __init__(self, rows: Sequence[Mapping[str, str | Text]]) -> None:
         self._rows = rows
@@ -115,12 +117,12 @@ class _Fitting:
 
 
 def headline(hive: Mapping[str, Any]) -> Text:
-    """Model and state; a room without a model has but a state, which says so."""
+    """Render the room's model, if any, and its state."""
     return Text(f"{hive['model']}: {summary(hive)}" if hive["model"] else summary(hive), style="bold")
 
 
 def hive_table(document: Mapping[str, Any]) -> RenderableType:
-    """The status in words, a bar a stage, and a line for whatever is wrong."""
+    """Render the status, a bar per stage and a line per problem."""
     table = Table(box=None, pad_edge=False)
     for heading in ("layers", "replicas"):
         table.add_column(heading)
@@ -138,7 +140,7 @@ def hive_table(document: Mapping[str, Any]) -> RenderableType:
 
 
 def routes_table(document: Mapping[str, Any]) -> RenderableType:
-    """A table a model, a row a route."""
+    """Render a table per model with a row per route."""
     tables: list[RenderableType] = []
     for model, entry in document["models"].items():
         table = Table(title=f"{model}, epoch {entry['epoch']}", box=None, pad_edge=False, title_justify="left")
@@ -159,7 +161,7 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
 
 
 def status_table(document: Mapping[str, Any]) -> RenderableType:
-    """A row a fact."""
+    """Render one row per status field."""
     table = Table(box=None, show_header=False, pad_edge=False)
     table.add_column()
     table.add_column(overflow="fold")
@@ -170,7 +172,7 @@ def status_table(document: Mapping[str, Any]) -> RenderableType:
 
 
 def _fact(key: str, value: Any) -> str:
-    """One fact in words; "" where there is nothing to say."""
+    """Format one status field; "" if it is empty."""
     if value is None:
         return ""
     if key == "layers":

@@ -26,7 +26,7 @@ def test_a_claim_beyond_any_device_counts_as_none(capacity_mb: float) -> None:
 def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["plan", "hash:30", "--nodes", "1600,1600,3100", "--without", "3"]
     assert run(words) == 0
-    assert capsys.readouterr().out.startswith("without node 3, and before anybody has moved:\n")
+    assert capsys.readouterr().out.startswith("without node 3, before any rebalancing:\n")
     assert run([*words, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["without"] == 3
 

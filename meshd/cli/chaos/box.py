@@ -1,10 +1,10 @@
-"""Rooms that can be struck: `Loopback` (processes of this host) and `Box` (hosts of their own on one switch).
+"""Fault injection targets: `Loopback` (local processes) and `Box` (separate hosts on one switch).
 
-Owns how each kind of strike is done and undone. A `Box` has a mesh key, so its links are TLS and its clients need the API key;
-its clients live on a host of their own, the last one. It must not know who is struck when.
+Applies and reverts each kind of strike; must not depend on the schedule. A `Box` has a mesh key, so its links use TLS and its
+clients need the API key. Its clients run on an extra host, the last one.
 
-Kills end the daemon and its workers with SIGKILL; a blackhole loses whatever is sent *to* the device, a partition also what it
-sends; neither leaves a trace that a socket could notice.
+A kill sends SIGKILL to the daemon and its workers. A blackhole drops packets *to* the device, a partition in both directions.
+Neither causes a socket error.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CUTS: Final = frozenset({"blackhole", "partition"})
 
 
 class Struck(Protocol):
-    """A room under strikes."""
+    """A room that faults can be injected into."""
 
     room: LocalRoom
     kinds: Sequence[str]
@@ -39,19 +39,19 @@ class Struck(Protocol):
     def release(self, one: Strike) -> None: ...
 
     def inside(self) -> AbstractContextManager[None]:
-        """Where the calling thread must be to reach the nodes."""
+        """Return a context in which the calling thread can reach the nodes."""
         ...
 
 
 class Loopback:
-    """Processes of this host: they can be killed and frozen."""
+    """A room of local processes, which can be killed and frozen."""
 
     def __init__(self, room: LocalRoom) -> None:
         self.room = room
         self.kinds: Sequence[str] = PROCESS_KINDS
 
     def strike(self, one: Strike) -> None:
-        """Do it."""
+        """Inject the fault."""
         for name in one.nodes:
             if one.kind in ("kill", "restart", OUTAGE):
                 self.room.kill(name)
@@ -63,7 +63,7 @@ class Loopback:
                 raise LocalError(f"processes of one host cannot suffer a {one.kind}")
 
     def release(self, one: Strike) -> None:
-        """Undo it."""
+        """Revert the fault."""
         for name in one.nodes:
             self.room.thaw(name)
             self.room.start(name)
@@ -73,7 +73,7 @@ class Loopback:
 
 
 class Box(Loopback):
-    """Hosts with addresses, behind a switch that can lose what is sent. A context manager's product: see `boxed`."""
+    """A room of separate hosts behind a switch that can drop packets. Created by `boxed`."""
 
     def __init__(self, room: LocalRoom, net: NetLab) -> None:
         super().__init__(room)
@@ -83,7 +83,7 @@ class Box(Loopback):
         self._cut: list[Strike] = []
 
     def add(self, name: str, *flags: str) -> None:
-        """A node on the next host; it is told of all the others' addresses."""
+        """Start a node on the next host, with all other nodes as seeds."""
         host = len(self._hosts)
         self._hosts[name] = host
         others = [f"{self.net.address(i)}:{MESH_PORT}" for i in range(self.net.hosts - 1) if i != host]
@@ -92,7 +92,7 @@ class Box(Loopback):
         self.room.add(name, *flags, *known, host=self.net.address(host), join=False, within=within)
 
     def strike(self, one: Strike) -> None:
-        """Do it."""
+        """Inject the fault."""
         if one.kind in _CUTS:
             self._cut.append(one)
             self._cut_all()
@@ -100,7 +100,7 @@ class Box(Loopback):
             super().strike(one)
 
     def release(self, one: Strike) -> None:
-        """Undo it, and nothing else."""
+        """Revert this fault only."""
         if one.kind in _CUTS:
             self._cut.remove(one)
             self._cut_all()
@@ -123,7 +123,7 @@ class Box(Loopback):
 
 @contextlib.contextmanager
 def boxed(model: str, places: Mapping[str, LayerRange | None], *flags: str, store: Path | None = None) -> Iterator[Box]:
-    """A room of daemons on hosts of their own, started, not yet whole. ``places``: who holds what."""
+    """Start a `Box` without waiting until it is ready. ``places`` maps node names to layers."""
     with NetLab(len(places) + 1) as net, LocalRoom(model, store=store, common=flags) as room:
         ring = KeyRing((MeshKey.generate(),))
         mesh_key.save(room.home / "mesh.key", ring)

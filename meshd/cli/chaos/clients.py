@@ -1,7 +1,7 @@
-"""Clients that ask without pause, each at an entry drawn anew for every request.
+"""Load generator: client threads that send requests back to back, each to a random entry.
 
-Owns their threads. Each knows every entry of the room, as a client that was given several addresses would: what it cannot get
-at one it gets at another. It waits for nothing: if all entries in turn refuse or fail, the request has failed.
+Every client has the addresses of all entries and fails over between them. A request fails as soon as each entry has refused it or
+failed.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from meshd.client import Client, Piece, RequestFailed
 from meshd.errors import MeshdError
 from meshd.vocabulary import LayerRange
 
-REFUSED_S: Final = 0.5  # whoever was refused does not ask again at once
+REFUSED_S: Final = 0.5  # back-off after a failed request
 
 
 class Clients:
-    """``heard`` is called from their threads, once for each request. ``clock``: seconds since the experiment began."""
+    """The client threads. They call ``heard`` once per request. ``clock``: seconds since the experiment began."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Clients:
             thread.start()
 
     def stop(self, patience_s: float) -> None:
-        """Let what runs end; raises what ended a client."""
+        """Wait for running requests, then re-raise the first client exception."""
         self._over.set()
         give_up = time.monotonic() + patience_s
         for thread in self._threads:
@@ -73,7 +73,7 @@ class Clients:
             self._failed.append(error)
 
     def ask(self, client: Client, prompt: int) -> ObservedRequest:
-        """One request to its end."""
+        """Run one request to completion."""
         began_s = self._clock()
         seen = _Seen(self._names)
         code = message = ""
@@ -104,7 +104,7 @@ class Clients:
 
 
 class _Seen:
-    """What came of one request so far."""
+    """The results of one request so far."""
 
     def __init__(self, names: dict[str, str]) -> None:
         self._names = names
@@ -125,5 +125,5 @@ class _Seen:
 
 
 def _plain(label: str) -> str:
-    """The name without what tells a wiped node from its former self."""
+    """Strip the suffix that distinguishes a wiped node from its old identity."""
     return label.partition("~")[0]

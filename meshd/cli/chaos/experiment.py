@@ -1,8 +1,7 @@
-"""The experiment: a whole room, clients that never stop, and strikes by the schedule; then the verdict.
+"""The chaos experiment: run scheduled strikes against a room under constant load and report the results.
 
-Owns the order: undisturbed answers first (what all later ones must equal), a calm time, the strikes, the wait until everybody
-is back, a calm time again. Raises LocalError when the room does not become whole. What happens is told to ``heard`` as it
-happens, so that it can be watched.
+The phases are: undisturbed reference answers, a calm period, the strikes, recovery of all nodes, a second calm period. Events go
+to the ``heard`` callback as they happen. Raises LocalError if the room does not become ready.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from meshd.cli.chaos.verdict import ObservedRequest, Outage, Stall, lost_layers
 from meshd.errors import LocalError, MeshdError
 from meshd.vocabulary import LayerRange
 
-PROVEN_S: Final = 2.0  # after the first entry has proven a node that came back, the others have too
+PROVEN_S: Final = 2.0  # once one entry has admitted a returning node, the others follow within this time
 
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """What the clients ask. ``deadline_s``: nobody waits longer for a whole answer."""
+    """The clients' workload. ``deadline_s`` limits a whole answer."""
 
     prompts: Sequence[str]
     max_tokens: int = 48
@@ -37,7 +36,7 @@ class Workload:
     deadline_s: float = 60.0
     calm_s: float = 10.0
     after_s: float = 30.0
-    patience_s: float = 120.0  # for the room to be whole
+    patience_s: float = 120.0  # timeout for the room to become ready
 
     def body(self) -> dict[str, Any]:
         return {"max_tokens": self.max_tokens, "deadline_ms": int(self.deadline_s * 1000)}
@@ -45,7 +44,7 @@ class Workload:
 
 @dataclass(slots=True)
 class Report:
-    """All that was seen. Times are seconds since ``began`` (monotonic; ``unix`` is the same moment in the logs)."""
+    """The results of a run. Times are seconds since ``began`` (monotonic; ``unix`` is the same moment in the logs)."""
 
     places: Mapping[str, LayerRange | None]
     load: Workload
@@ -65,12 +64,12 @@ class Report:
         return verdict.judge(asked, self.expected[asked.prompt], self.outages, self.load.deadline_s)
 
     def faults(self) -> list[tuple[str, ObservedRequest]]:
-        """Whatever must not be."""
+        """Return the requests that were neither right nor an honest 503."""
         judged = [(self.judge(asked), asked) for asked in self.answers]
         return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.HONEST)]
 
     def slow(self, over_s: float, outage_over_s: float) -> list[tuple[Stall, ObservedRequest]]:
-        """Stalls of that length, the longest first; of those that an outage explains only the very long."""
+        """Return stalls over ``over_s``, longest first. Stalls caused by an outage must exceed ``outage_over_s``."""
         found = [(stall, one) for one in self.answers for stall in verdict.stalls(one, self.done, self.outages)]
         slow = [
             (stall, one) for stall, one in found if stall.length_s > (outage_over_s if stall.kind == OUTAGE else over_s)
@@ -101,7 +100,10 @@ def _layers(one: LayerRange) -> range:
 
 
 class Experiment:
-    """One run. ``heard(kind, what)``: ("strike" | "release" | "skip", Strike), ("answer", Asked), ("phase", str)."""
+    """One chaos run.
+
+    ``heard(kind, what)`` receives ("strike" | "release" | "skip", Strike), ("answer", ObservedRequest) or ("phase", str).
+    """
 
     def __init__(
         self,
@@ -123,7 +125,7 @@ class Experiment:
         self.report = Report(places, load, time.monotonic(), time.time())
 
     def run(self) -> Report:
-        """To the end, whatever the answers are."""
+        """Run all phases, even if answers are wrong."""
         report, load = self.report, self._load
         with self._struck.inside():
             self._whole()
@@ -153,7 +155,7 @@ class Experiment:
         report.calm_until_s = self._now()
         self._heard("phase", "chaos")
         self._strike_all()
-        self._heard("phase", "until everybody is back")
+        self._heard("phase", "until all nodes are back")
         self._whole()
         report.whole_s = self._now()
         self._heard("phase", "calm again")
@@ -182,7 +184,7 @@ class Experiment:
         return asked.tokens
 
     def _strike_all(self) -> None:
-        """By the clock: each strike and its end in their order."""
+        """Apply and release each strike at its scheduled time."""
         zero, skipped = self._now(), set[Strike]()
         moments = [(one.at_s, False, one) for one in self._strikes] + [(one.end_s, True, one) for one in self._strikes]
         begun: dict[Strike, float] = {}
@@ -210,7 +212,7 @@ class Experiment:
         self._sleep_until(zero + self._plan.seconds)
 
     def _bearable(self, one: Strike, begun: Mapping[Strike, float]) -> bool:
-        """True when a replica of each layer is left in fact, not only by the schedule: a busy device comes back late."""
+        """Return whether each layer would keep a live replica. A busy device may recover later than scheduled."""
         if one.kind == OUTAGE:
             return True
         struck = {name for other in (*begun, one) if other not in self._ended for name in other.nodes}
@@ -221,20 +223,20 @@ class Experiment:
         return needed - lost <= self._seen(struck)
 
     def _watch_return(self) -> None:
-        """Note when the layers are held again."""
+        """Record when the lost layers are served again."""
         at, outage = next((i, out) for i, out in enumerate(self.report.outages) if out.until_s == math.inf)
 
         def watch() -> None:
             while not (self._over.wait(0.2) or self._seen(set()) >= set(_layers(outage.layers))):
                 pass
-            # Each entry proves the returned for itself, and none of them at the same time.
+            # Each entry admits the returning nodes separately, at different times.
             self.report.outages[at] = replace(outage, until_s=self._now() + PROVEN_S)
 
         self._watching.append(threading.Thread(target=watch))
         self._watching[-1].start()
 
     def _seen(self, struck: Container[str]) -> set[int]:
-        """The layers that can be routed to without the struck, in the eyes of the first node that answers."""
+        """Return the layers routable without the struck nodes, according to the first node that responds."""
         for name in self.report.places:
             if name not in struck:
                 with suppress(MeshdError), self._struck.room.client(name, timeout_s=1.0) as client:
@@ -242,7 +244,7 @@ class Experiment:
         return set()
 
     def _held(self, seen: Mapping[str, Any], struck: Container[str]) -> Iterator[int]:
-        """Layers that one node can route to, but for those of the struck."""
+        """Yield the layers one node can route to, ignoring struck nodes."""
         names = {node.url: name for name, node in self._struck.room.nodes.items()}
         for peer in (seen["self"], *seen["peers"]):
             serves = peer is seen["self"] or (peer["state"] == "alive" and peer["admitted"])
@@ -250,7 +252,7 @@ class Experiment:
                 yield from range(*peer["layers"])
 
     def _whole(self) -> None:
-        """Everybody serves and sees everybody serve."""
+        """Wait until every node serves and sees all others serving."""
         held = [layers for layers in self.report.places.values() if layers is not None]
         replicas = min(sum(layer in one for one in held) for layer in range(max(one.end for one in held)))
         self._struck.room.wait(replicas=replicas, timeout_s=self._load.patience_s)
@@ -263,7 +265,7 @@ class Experiment:
 
 
 def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
-    """What the room wrote about a request, and who was struck meanwhile."""
+    """Format a request's log events and the strikes around it."""
     lines = [
         f"asked at {asked.began_s:.2f} s, ended {asked.ended_s:.2f} s, {len(asked.tokens)} tokens, {asked.message}"
     ]

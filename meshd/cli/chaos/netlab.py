@@ -1,8 +1,8 @@
-"""The network: one namespace a host, joined by a bridge in another, faults by nftables in the bridge.
+"""A virtual network: one namespace per host, joined by a bridge in another, with faults injected by nftables.
 
-Nothing of it is visible in the root namespace, and no host has a way out. Names carry this process's id, so that labs of several
-processes live side by side; `down` removes whatever carries it. Losses and cuts are directed and belong to the switch: the host
-notices nothing, as in a room. Linux, root, iproute2 and nftables; `lacking` says what is missing. Raises LocalError.
+Nothing is visible in the root namespace, and no host has a route out. Names include this process's id, so several labs can
+coexist; `down` removes them by that id. Losses and cuts are directional and happen in the switch, invisible to the host. Needs
+Linux, root, iproute2 and nftables (see `lacking`). Raises LocalError.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ table bridge netlab {
 
 
 def lacking() -> str:
-    """What this machine lacks for a lab; "" when it has everything."""
+    """Return the missing prerequisite for a lab, or ""."""
     if os.geteuid() != 0:
         return "network namespaces need root (sudo)"
     missing = [tool for tool in ("ip", "nft", "unshare") if shutil.which(tool) is None]
@@ -47,7 +47,7 @@ def lacking() -> str:
 
 
 def tool(*words: str, text: str = "") -> str:
-    """Run ip or nft; its output. Raises LocalError with what it said."""
+    """Run ip or nft and return its stdout. Raises LocalError with its stderr."""
     ended = subprocess.run(words, input=text, capture_output=True, text=True, check=False, timeout=30)
     if ended.returncode != 0:
         raise LocalError(f"{' '.join(words)}: {ended.stderr.strip()}")
@@ -55,7 +55,7 @@ def tool(*words: str, text: str = "") -> str:
 
 
 class NetLab:
-    """``hosts`` hosts, numbered from 0. A context manager."""
+    """A network of ``hosts`` hosts, numbered from 0. A context manager."""
 
     def __init__(self, hosts: int, subnet: str = "10.77.0") -> None:
         self.hosts = hosts
@@ -110,7 +110,7 @@ class NetLab:
         ends = ("type", "veth", "peer", "name", "eth0", "netns", namespace)
         tool("ip", "-n", self._switch, "link", "add", port, *ends)
         tool("ip", "-n", self._switch, "-batch", "-", text=f"link set {port} master br0\nlink set {port} up\n")
-        # A default route, as every real host has one: programs ask for it to learn their own address.
+        # Programs use the default route to find their own address, as on a real host.
         lines = (
             "link set lo up",
             "link set eth0 up",
@@ -120,7 +120,7 @@ class NetLab:
         tool("ip", "-n", namespace, "-batch", "-", text="".join(f"{line}\n" for line in lines))
 
     def down(self) -> None:
-        """Kill what runs in the lab and remove it, and whatever labs of processes that are no more left behind."""
+        """Kill the lab's processes and remove it, along with labs left by dead processes."""
         listed = [line.split()[0] for line in tool("ip", "netns", "list").splitlines() if line]
         labs = {name: found for name in listed if (found := re.match(r"lab(\d+)-", name))}
         mine = [name for name, lab in labs.items() if int(lab[1]) == os.getpid() or not Path("/proc", lab[1]).exists()]
@@ -134,15 +134,15 @@ class NetLab:
     # --- programs -----------------------------------------------------------------------------------------------------
 
     def words(self, host: int, command: Sequence[str | Path]) -> list[str]:
-        """The command as it runs on a host."""
+        """Wrap a command to run on a host."""
         return ["ip", "netns", "exec", self.namespace(host), *map(str, command)]
 
     def inside(self, host: int | None) -> contextlib.AbstractContextManager[None]:
-        """The calling thread is on this host (None: in the switch): sockets that it makes meanwhile are, and stay, the host's."""
+        """Move the calling thread into a host's namespace (None: the switch's). Sockets created there stay there."""
         return _inside(self._switch if host is None else self.namespace(host))
 
     def run(self, host: int, command: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:
-        """Run to the end; output as text."""
+        """Run a command on a host and capture its output as text."""
         return subprocess.run(
             self.words(host, command),
             stdout=subprocess.PIPE,
@@ -155,23 +155,23 @@ class NetLab:
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def cut(self, *pairs: tuple[int, int]) -> None:
-        """What the first of each pair sends to the second is lost from now on; the other direction is not."""
+        """Drop packets from the first host of each pair to the second, in that direction only."""
         self._rules(f"add element bridge netlab cut {{ {_pairs(pairs)} }}")
 
     def only_cut(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """Exactly these directions are cut from now on."""
+        """Replace all cuts with these."""
         chosen = set(pairs)
         add = [f"add element bridge netlab cut {{ {_pairs(sorted(chosen))} }}"] if chosen else []
         self._rules("flush set bridge netlab cut", *add)
 
     def part(self, *groups: Iterable[int]) -> None:
-        """Hosts of different groups hear nothing of each other."""
+        """Partition the network into these groups."""
         sides = [list(group) for group in groups]
         pairs = [(a, b) for one in sides for other in sides if one is not other for a in one for b in other]
         self.cut(*pairs)
 
     def lose(self, share: float, pairs: Iterable[tuple[int, int]] | None = None) -> None:
-        """Lose this share of packets on directed links (default: all), instead of what was lost before."""
+        """Set the packet loss on directed links (default: all), replacing the previous setting."""
         chosen = pairs or [(a, b) for a in range(self.hosts) for b in range(self.hosts) if a != b]
         self._rules(
             "flush set bridge netlab lossy",
@@ -181,13 +181,13 @@ class NetLab:
         )
 
     def heal(self) -> None:
-        """No cuts, no losses."""
+        """Remove all cuts and packet loss."""
         self._rules(
             "flush set bridge netlab cut", "flush set bridge netlab lossy", "flush chain bridge netlab lossrule"
         )
 
     def plug(self, host: int, *, up: bool) -> None:
-        """The host's cable."""
+        """Connect or disconnect the host's cable."""
         tool("ip", "-n", self._switch, "link", "set", f"p{host}", "up" if up else "down")
 
     def _rules(self, *lines: str) -> None:

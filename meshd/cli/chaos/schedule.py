@@ -1,11 +1,10 @@
-"""Who is struck, when, how and for how long: a function of the room, the length and the seed. Pure.
+"""The fault schedule, a pure function of the room, the duration and the seed.
 
-Owns the promise that each layer keeps a replica that was not struck, except in planned outages, in which every replica of one
-range is killed together. A node counts as away from its strike until ``settle_s`` after the strike's end, because it has to
-start, be heard and be proven before it replaces anybody. It must not know processes, clocks or networks: the same arguments
-give the same strikes, so a seed that failed can be run again.
+Each layer keeps one unstruck replica, except in planned outages, which kill every replica of one range together. A node counts as
+down until ``settle_s`` after its strike ends, because it must start, be discovered and be admitted first. Must not depend on
+processes, clocks or networks, so that a failing seed can be replayed.
 
-Times are seconds from the first moment of the schedule.
+Times are seconds from the start of the schedule.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import Final
 
 from meshd.vocabulary import LayerRange
 
-# How long each kind lasts, least and most. A node that is killed to restart or to be wiped starts again at once.
+# Minimum and maximum duration of each kind. After a restart or wipe the node starts again at once.
 LASTS_S: Final[Mapping[str, tuple[float, float]]] = {
     "kill": (3.0, 8.0),
     "restart": (0.0, 0.0),
@@ -28,12 +27,12 @@ LASTS_S: Final[Mapping[str, tuple[float, float]]] = {
 }
 OUTAGE: Final = "outage"
 OUTAGE_S: Final = (4.0, 6.0)
-RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})  # the others are silence
+RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})  # the other kinds are silent
 
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """``nodes`` are struck at ``at_s`` and let go ``for_s`` later."""
+    """One fault: ``nodes`` are struck at ``at_s`` and released ``for_s`` later."""
 
     at_s: float
     kind: str
@@ -46,13 +45,13 @@ class Strike:
 
     @property
     def silent(self) -> bool:
-        """True when nothing tells the others: no reset, no refusal."""
+        """Whether peers get neither a reset nor a refused connection."""
         return self.kind not in RESETS
 
 
 @dataclass(frozen=True, slots=True)
 class FaultPlan:
-    """What to draw from. ``outage_every_s`` None: a replica of each layer is always left. ``safe`` nodes are never struck."""
+    """Schedule parameters. With ``outage_every_s`` None each layer always keeps a replica. ``safe`` nodes are never struck."""
 
     seconds: float
     every_s: float = 2.0
@@ -63,8 +62,10 @@ class FaultPlan:
 
 
 def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[Strike, ...]:
-    """In order of time. ``places``: who holds what (None: an entry without layers); a moment at which nobody can be spared
-    is left out."""
+    """Return the strikes in time order, skipping slots in which no node can be spared.
+
+    ``places`` maps node names to layers (None: an entry without layers).
+    """
     rng = random.Random(seed)  # noqa: S311  # chaos needs no cryptography
     found = _outages(places, plan, rng)
     for i in range(1, int(plan.seconds / plan.every_s)):
@@ -94,7 +95,7 @@ def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: rand
 def _one(
     places: Mapping[str, LayerRange | None], plan: FaultPlan, at_s: float, before: Sequence[Strike], rng: random.Random
 ) -> Strike | None:
-    """A strike that the room can bear, if there is any."""
+    """Draw a strike that the room can tolerate, if any."""
     kind = rng.choice(list(plan.kinds))
     for_s = rng.uniform(*LASTS_S[kind])
     until_s = at_s + for_s + plan.settle_s

@@ -1,4 +1,4 @@
-"""Chaos to watch: who is struck, what the clients get, and the verdict. Owns the picture only."""
+"""Terminal display of a chaos run: strikes, client results and the summary."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _WINDOW_S = 5.0
 
 
 class Show:
-    """A live picture; where there is no terminal, a line for each strike."""
+    """A live display; without a terminal, one line per strike."""
 
     def __init__(self, console: Console, places: Mapping[str, LayerRange | None]) -> None:
         self._console = console

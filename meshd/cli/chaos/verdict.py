@@ -1,9 +1,10 @@
-"""What is said of each answer and of each stall. Pure.
+"""Classification of a chaos run's answers and stalls. Pure: no processes, clocks or sockets.
 
-An answer is right (token for token the undisturbed one), an honest 503 (a range that it names had no replica), or a fault:
-wrong tokens, a 503 although every range was held, any other error, an answer after its deadline. A stall is a gap between two
-pieces that is far above the usual one; it is put down to a strike on a node that the answer went through, or to the outage that
-it ended with or in: then nobody could have gone on earlier. Must not know processes, clocks or sockets.
+An answer is right (the same tokens as undisturbed), an honest 503 (a range it names had no replica), or a failure: wrong tokens,
+a 503 although every range was held, any other error, or a missed deadline.
+
+A stall is an unusually long gap between two pieces. It is attributed to an outage if it ended with or during one, since no
+earlier recovery was possible. Otherwise it is attributed to a strike on a node that the answer used.
 
 Times are seconds since the experiment began.
 """
@@ -26,14 +27,17 @@ FALSE_503 = "503 although held"
 LATE = "late"
 LOST = "lost"
 
-STALL_S = 0.15  # a shorter gap is no stall
-LINGERS_S = 2.0  # a strike is still felt so long after its end: the struck node is not yet trusted, or lags behind
+STALL_S = 0.15  # shorter gaps are not stalls
+LINGERS_S = 2.0  # a strike's effects outlast it by this long: the node is not yet trusted, or lags behind
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedRequest:
-    """One request as its client saw it. ``times``: when pieces came and how many tokens they had; ``nodes``: whoever is known
-    to have had part in it, its entries too; ``code`` is "" for an answer, else the error's."""
+    """One request as its client saw it.
+
+    ``times``: arrival time and token count of each piece. ``nodes``: all known participants, including entries. ``code``: the
+    error code, or "" on success.
+    """
 
     began_s: float
     ended_s: float
@@ -49,13 +53,13 @@ class ObservedRequest:
 
     @property
     def first_s(self) -> float | None:
-        """How long the first token took."""
+        """The time to first token."""
         return self.times[0][0] - self.began_s if self.times else None
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """Nobody held ``layers`` in this time, as seen by a node that was spared."""
+    """A period in which no node held ``layers``, as seen by a surviving node."""
 
     layers: LayerRange
     from_s: float
@@ -72,13 +76,13 @@ class Stall:
 
 
 def lost_layers(one: Strike, places: Mapping[str, LayerRange | None]) -> LayerRange:
-    """What an outage takes away."""
+    """Return the layers that an outage removes."""
     held = [layers for name in one.nodes if (layers := places[name]) is not None]
     return LayerRange(min(r.start for r in held), max(r.end for r in held))
 
 
 def judge(asked: ObservedRequest, expected: Sequence[int], known: Sequence[Outage], deadline_s: float) -> str:
-    """One of the names above."""
+    """Classify a request as RIGHT, HONEST, WRONG, FALSE_503, LATE or LOST."""
     if asked.code == "stage_unavailable":
         return HONEST if _outage(asked, known) else FALSE_503
     if tuple(asked.tokens) != tuple(expected)[: len(asked.tokens)]:
@@ -91,7 +95,7 @@ def judge(asked: ObservedRequest, expected: Sequence[int], known: Sequence[Outag
 
 
 def noticed_s(asked: ObservedRequest, known: Sequence[Outage]) -> float:
-    """How long an entry took for an honest 503, from the moment at which it could know."""
+    """Return how long an entry took to send an honest 503 once the outage was detectable."""
     outage = _outage(asked, known)
     return min(asked.waited_s, asked.ended_s - outage.from_s) if outage else asked.waited_s
 
@@ -105,7 +109,7 @@ def _outage(asked: ObservedRequest, known: Sequence[Outage]) -> Outage | None:
 
 
 def stalls(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Outage] = ()) -> list[Stall]:
-    """The gaps of one answer."""
+    """Return the stalls in one answer."""
     times = [at_s for at_s, _ in asked.times]
     gaps = list(itertools.pairwise(times))
     if not gaps:
@@ -128,7 +132,7 @@ def _cause(asked: ObservedRequest, strikes: Sequence[Strike], known: Sequence[Ou
 
 
 def tokens_per_s(answers: Iterable[ObservedRequest], from_s: float, until_s: float) -> float:
-    """Of all clients together."""
+    """Return the combined throughput of all clients."""
     seen = sum(n for one in answers for at_s, n in one.times if from_s <= at_s < until_s)
     return seen / (until_s - from_s)
 
@@ -146,7 +150,7 @@ def each_second(answers: Iterable[ObservedRequest], until_s: float) -> list[int]
 def by_kind(
     answers: Iterable[ObservedRequest], strikes: Sequence[Strike], known: Sequence[Outage] = ()
 ) -> dict[str, list[float]]:
-    """Lengths of stalls in seconds."""
+    """Return stall lengths in seconds, by cause."""
     found: dict[str, list[float]] = defaultdict(list)
     for one in answers:
         for stall in stalls(one, strikes, known):
@@ -155,6 +159,6 @@ def by_kind(
 
 
 def tally(outcomes: Iterable[str]) -> dict[str, int]:
-    """How many of each, faults too."""
+    """Count each outcome, including failures."""
     counted = Counter(outcomes)
     return {name: counted[name] for name in (RIGHT, HONEST, WRONG, FALSE_503, LATE, LOST)}
