@@ -1,6 +1,6 @@
-"""What is wrong or slow in a room, and what cures it.
+"""Diagnostics: what is wrong or slow in a room, and how to fix it.
 
-Pure functions of the documents that every node serves (``/status``, ``/mesh/peers``, ``/mesh/hive``, ``/v1/routing``), of the
-event log, and of what a caller found out by trying (`Probe`). The dashboard shows the findings of one node's documents; ``meshd
-doctor`` adds the probes. Nothing here decides anything for the mesh: it only tells people.
+Pure functions of a node's documents (``/status``, ``/mesh/peers``, ``/mesh/hive``, ``/v1/routing``), its event log and the
+caller's `Probe` results. The dashboard shows the findings from one node's documents; ``meshd doctor`` adds the probes. Findings
+are advice for users and never affect the mesh.
 """

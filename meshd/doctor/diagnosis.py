@@ -1,4 +1,4 @@
-"""All findings of one view, most urgent first, and what would be gone without each node."""
+"""Collects all findings from one node's view, most urgent first."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from meshd.doctor.finding import Documents, Finding
 
 
 def diagnose(documents: Documents) -> list[Finding]:
-    """Errors before warnings; within each, layers before nodes before the network."""
+    """Return all findings: errors before warnings, each in the order layers, nodes, network."""
     found = [*layers.findings(documents), *nodes.findings(documents), *network.findings(documents)]
     return sorted(found, key=lambda finding: finding.severity != "error")

@@ -1,7 +1,7 @@
-"""What the doctor reads and what it says: documents in, findings out.
+"""The doctor's input and output types: documents, probes and findings.
 
-A finding names what is wrong, why it matters and the command that cures it. Names and addresses in commands come from other
-nodes, so they are quoted for a shell.
+A finding states what is wrong, why it matters and the command that fixes it. Names and addresses in commands come from other
+nodes, so they are shell-quoted.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Document = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """``code`` is stable. ``nodes`` are the names it is about. ``command`` can be pasted into a shell."""
+    """One problem. ``code`` is stable, ``nodes`` names the affected nodes, and ``command`` is safe to paste into a shell."""
 
     code: str
     severity: Severity
@@ -27,7 +27,7 @@ class Finding:
     nodes: tuple[str, ...] = ()
 
     def json(self) -> dict[str, Any]:
-        """As it stands in documents."""
+        """Return the JSON form."""
         return {
             "code": self.code,
             "severity": self.severity,
@@ -40,8 +40,11 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """What came of trying a peer's advertised addresses from here. ``http`` and ``mesh``: ``ok``, ``refused``, ``timeout``,
-    another error's text, or "" where it was not tried. ``clock_offset_s``: the peer's clock minus ours."""
+    """The result of probing a peer's advertised addresses from this machine.
+
+    ``http`` and ``mesh``: ``ok``, ``refused``, ``timeout``, another error's text, or "" if not tried. ``clock_offset_s``: the
+    peer's clock minus ours.
+    """
 
     name: str
     http: str = ""
@@ -51,8 +54,10 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Documents:
-    """One node's view. ``peers`` is the list of PEER objects without the node itself, which is ``me``; ``t`` is what its clock
-    said then, as in its events."""
+    """One node's view of the room.
+
+    ``me`` is its own PEER object and ``peers`` holds the others. ``t`` is the snapshot time, on the clock of its events.
+    """
 
     status: Document
     me: Document
@@ -75,7 +80,7 @@ class Documents:
         probes: Sequence[Probe] = (),
         t: float = 0.0,
     ) -> Documents:
-        """From the bodies as they are served."""
+        """Build from the response bodies."""
         return cls(status, peers.get("self") or {}, peers.get("peers") or (), hive, routing, events, probes, t)
 
     @property
@@ -85,31 +90,31 @@ class Documents:
 
     @property
     def present(self) -> list[Document]:
-        """Who is here: alive, suspect or draining."""
+        """The nodes that are alive, suspect or draining."""
         return [peer for peer in self.everybody if peer.get("state") in ("alive", "suspect", "draining")]
 
     @property
     def serving(self) -> list[Document]:
-        """Who is here with layers of the room's model."""
+        """The present nodes that hold layers of the room's model."""
         digest = self.hive.get("digest")
         return [peer for peer in self.present if peer.get("layers") and peer.get("digest") == digest]
 
 
 def shell(*words: str) -> str:
-    """A command line whose words are safe to paste."""
+    """Return a shell-quoted command line."""
     return shlex.join(words)
 
 
 def at(peer: Document) -> tuple[str, ...]:
-    """``--url`` of a node, where it says one."""
+    """Return ``--url`` arguments for a node, if it advertises a URL."""
     return ("--url", str(peer["http"])) if peer.get("http") else ()
 
 
 def span(layers: Sequence[int]) -> str:
-    """``15..30``."""
+    """Format a range: ``15..30``."""
     return f"{layers[0]}..{layers[1]}"
 
 
 def status_of(peer: Document) -> Document:
-    """A peer's STATUS object, empty where it has told none."""
+    """Return a peer's STATUS object, empty if it has sent none."""
     return peer.get("status") or {}

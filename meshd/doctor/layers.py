@@ -1,4 +1,4 @@
-"""Findings about layers: what nobody holds, what hangs on one node, and who holds layers that nobody may use."""
+"""Findings about layers: missing ranges, single replicas and nodes that failed admission."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshd.vocabulary import BARRED, stored_name
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
-    """In order of urgency."""
+    """Yield findings, most urgent first."""
     yield from _missing(documents)
     yield from _single(documents)
     yield from _not_admitted(documents)
@@ -30,7 +30,7 @@ def hangs_on(documents: Documents) -> list[dict[str, Any]]:
 
 
 def _start(documents: Documents, layers: str) -> str:
-    """A node for these layers, on another device of the room."""
+    """Return the command that starts a node for these layers on another device."""
     model = documents.hive.get("model")
     mesh = documents.me.get("mesh")
     return shell(
@@ -54,7 +54,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         remedy = f"wait for {', '.join(names) or 'the proof of their nodes'}"
         yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"), names)
     for gap in absent(hive):
-        text = f"nobody serves layers {span(gap)}: no request can be answered"
+        text = f"no node serves layers {span(gap)}: no request can be answered"
         if drained := _drained(documents, [gap]):
             yield Finding("missing_layers", "error", text, *_resume(drained))
         else:
@@ -75,7 +75,7 @@ def arriving(hive: Document) -> list[dict[str, Any]]:
             shares = [load["progress"] for load in loading if load["layers"][0] <= start and end <= load["layers"][1]]
             if not shares:
                 continue
-            if found and found[-1]["layers"][1] == start:  # goes on: the mean of both, each by its layers
+            if found and found[-1]["layers"][1] == start:  # adjacent: merge, weighting progress by layer count
                 first = found.pop()
                 begin = first["layers"][0]
                 done = first["progress"] * (start - begin) + max(shares) * (end - start)
@@ -99,12 +99,12 @@ def absent(hive: Document) -> list[list[int]]:
 
 
 def loading_words(part: Document) -> str:
-    """``loading, 40 %``."""
+    """Format progress: ``loading, 40 %``."""
     return f"loading, {round(part['progress'] * 100)} %"
 
 
 def summary(hive: Document) -> str:
-    """The state of the room in words: as ``status``, but layers that are on their way are no fault."""
+    """Return the room's ``status`` text, but without reporting loading layers as broken."""
     if not (parts := arriving(hive)):
         return str(hive["status"])
     loading = "; ".join(f"layers {span(part['layers'])} {loading_words(part)}" for part in parts)
@@ -117,7 +117,7 @@ def _meet(one: Sequence[int], other: Sequence[int]) -> bool:
 
 
 def _drained(documents: Documents, ranges: Sequence[Sequence[int]]) -> list[Document]:
-    """Who holds some of these layers and takes no work: they are there, and need no second node."""
+    """Return the drained nodes that hold some of these layers and could resume instead of a new node."""
     return [
         peer
         for peer in documents.serving
@@ -153,9 +153,9 @@ def _not_admitted(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.get("not_admitted", ()):
         peer = by_name.get(each["name"], {})
         if peer.get("admitted") is not False or peer.get("incompatible") or peer.get("admission") == BARRED:
-            continue  # not yet probed, a matter of versions, or somebody's will
+            continue  # not yet probed, incompatible, or barred on purpose
         model = stored_name(str(peer.get("model") or documents.hive.get("model") or ""))
-        text = f"{each['name']} computed something else than its layers should and gets no traffic: {each['reason']}"
+        text = f"{each['name']} computed wrong results for its layers and gets no traffic: {each['reason']}"
         remedy = (
             "its copy of the weights, its memory or its torch is broken: take it out, fetch the model again, start it"
         )

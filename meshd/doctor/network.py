@@ -1,4 +1,4 @@
-"""Findings about finding and reaching each other: mDNS, one-way links, addresses, firewalls, clocks, cloned disks."""
+"""Findings about discovery and connectivity: mDNS, one-way links, addresses, firewalls, clocks, cloned disks."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 from meshd.doctor.finding import Document, Documents, Finding, Probe, at, shell
 
 CLOCK_S: Final = 60.0
-CONFLICT_S: Final = 300.0  # two devices with one identity are told of once a minute
+CONFLICT_S: Final = 300.0  # an ongoing identity conflict is logged once a minute
 MESH_PORT: Final = "8091"
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
-    """In order of urgency."""
+    """Yield findings, most urgent first."""
     yield from _clones(documents)
     for peer in documents.peers:
         yield from _one_way(peer)
@@ -42,7 +42,7 @@ def _clones(documents: Documents) -> Iterator[Finding]:
             yield Finding("cloned_identity", "warning", text, remedy, command, (name, str(renewed)))
         else:
             text = f"two devices run with the identity of {name}, at {where}: a cloned disk; the room uses one of them"
-            remedy = "on the copy: stop meshd, make it an identity of its own, start it again"
+            remedy = "on the copy: stop meshd, give it a new identity, start it again"
             yield Finding("cloned_identity", "error", text, remedy, shell("meshd", "identity", "new"), (name,))
 
 
@@ -68,28 +68,28 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
         remedy = "make a mesh key (or add the room's: meshd key add LINE), then start it again"
         yield Finding("loopback_only", "warning", text, remedy, shell("meshd", "key", "new"))
     else:
-        text = f"this node hears no peers (mDNS: {state}); many access points drop multicast without a word"
+        text = f"this node hears no peers (mDNS: {state}); many access points silently drop multicast"
         remedy = "name one node of the room at the start"
         yield Finding("no_mdns", "warning", text, remedy, shell(*join))
 
 
 def _advertised(documents: Documents) -> Iterator[Finding]:
-    """Loopback told to a room that is not: everybody would dial himself."""
+    """Find nodes that advertise loopback to other hosts, which would then dial themselves."""
     off_host = [peer for peer in documents.peers if peer.get("state") == "alive" and not _is_loopback(peer)]
     wrong = [peer for peer in documents.everybody if _is_loopback(peer) and peer.get("state") == "alive"]
     for peer in wrong if off_host else ():
         name = str(peer["name"])
-        text = f"{name} advertises {peer['mesh']}, which means another device to everybody else"
+        text = f"{name} advertises {peer['mesh']}, which other devices cannot reach"
         remedy = "start it with the address that its peers can reach"
         command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
         yield Finding("unreachable_address", "error", text, remedy, command, (name,))
 
 
 def _reach(probe: Probe, peer: Document) -> Iterator[Finding]:
-    """From here: a silent port is a firewall's work, a refused one means that the address is somebody else's."""
+    """Interpret a probe: a timeout means a firewall, a refused connection a wrong address."""
     if peer.get("state") == "suspect" and "ok" not in (probe.http, probe.mesh):
         text = f"{probe.name} is suspected and does not answer from here either: it has died or lost its network"
-        remedy = "look after it on its device; within seconds the room knows whether it is dead"
+        remedy = "check its device; within seconds the room knows whether it is dead"
         command = shell("meshd", "wait", *at(peer))
         yield Finding("silent_node", "error", text, remedy, command, (probe.name,))
         return
@@ -104,7 +104,7 @@ def _reach(probe: Probe, peer: Document) -> Iterator[Finding]:
             )
         elif outcome not in ("", "ok"):
             where = peer.get("mesh" if what == "mesh" else "http") or "its address"
-            text = f"{probe.name} advertises {where}, where nothing of it answers from here ({outcome})"
+            text = f"{probe.name} advertises {where}, which is unreachable from here ({outcome})"
             remedy = "start it with the address that its peers can reach"
             command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
             yield Finding("unreachable_address", "error", text, remedy, command, (probe.name,))
@@ -114,7 +114,7 @@ def _clocks(documents: Documents) -> Iterator[Finding]:
     offsets = {probe.name: probe.clock_offset_s for probe in documents.probes if probe.clock_offset_s is not None}
     wrong = {name: offset for name, offset in offsets.items() if abs(offset) > CLOCK_S}
     if len(wrong) > 1 and len(wrong) == len(offsets):
-        wrong = {"this device": -next(iter(wrong.values()))}  # all the others agree against this one
+        wrong = {"this device": -next(iter(wrong.values()))}  # every peer differs, so blame the local clock
     for name, offset in wrong.items():
         text = (
             f"the clock of {name} is {abs(offset):.0f} s {'ahead' if offset > 0 else 'behind'}: logs cannot be compared"

@@ -9,9 +9,9 @@ from typing import Final
 
 from meshd.doctor.finding import Document, Documents, Finding, at, shell, status_of
 
-SLOW_RATIO: Final = 3.0  # a hop so much slower than the median sets the pace of every route through it
-SLOW_RTT_MS: Final = 150.0  # a token crosses every link once; what a busy radio does now and then is below
-LOW_FREE_MB: Final = 256  # what the election leaves to the device
+SLOW_RATIO: Final = 3.0  # a hop this many times slower than the median limits every route through it
+SLOW_RTT_MS: Final = 150.0  # a token crosses every link once; occasional spikes of busy Wi-Fi stay below this
+LOW_FREE_MB: Final = 256  # the memory that the election reserves for the device
 OVERCLAIM: Final = 1 / 3
 UPGRADE: Final = "git pull && pip install '.[engine]'"
 UPGRADED_IN: Final = "in the checkout that it was installed from (a fleet: deploy/mass-equip upgrade)"
@@ -20,7 +20,7 @@ THROTTLED: Final = 0.8
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
-    """In order of urgency."""
+    """Yield findings, most urgent first."""
     yield from _failed(documents)
     for peer in documents.present:
         yield from _jammed(peer)
@@ -34,12 +34,12 @@ def findings(documents: Documents) -> Iterator[Finding]:
 
 
 def _failed(documents: Documents) -> Iterator[Finding]:
-    """Of the node that was asked alone: why another one failed is told by its own ``/status``."""
+    """Report a failure of the queried node. Only a node's own ``/status`` has the reason."""
     if documents.status.get("state") != "failed":
         return
     name = str(documents.status.get("name") or "this node")
     text = f"{name} has failed and holds nothing: {documents.status.get('reason') or 'its log says why'}"
-    remedy = "cure what it names and start it again; it also tries again by itself, which shows in"
+    remedy = "fix the cause and restart it; it also retries by itself, which you can watch with"
     command = shell("meshd", "status", *at(documents.me), "--watch")
     yield Finding("failed_node", "error", text, remedy, command, (name,))
 
@@ -78,7 +78,7 @@ def _overclaims(peer: Document) -> Iterator[Finding]:
     ratio = peer.get("claim_ratio")
     if ratio is not None and ratio < OVERCLAIM and peer.get("layers"):
         name = str(peer["name"])
-        text = f"{name} delivers {ratio:.0%} of the speed it claims; routes count with what was measured"
+        text = f"{name} delivers {ratio:.0%} of the speed it claims; routing uses the measured speed"
         remedy = "it measures itself at its start: end what else runs on it, drain it, and start it again"
         yield Finding("overclaim", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
@@ -97,7 +97,7 @@ def _throttles(peer: Document) -> Iterator[Finding]:
         signs.append(f"has {charge} % left")
     if signs:
         name = str(peer["name"])
-        text = f"{name} is on battery and {' and '.join(signs)}: it throttles, and every route through it with it"
+        text = f"{name} is on battery and {' and '.join(signs)}: it throttles, which slows every route through it"
         remedy = "plug it in; or hand over its work until it is"
         yield Finding("throttling_on_battery", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
@@ -118,7 +118,7 @@ def _versions(documents: Documents) -> Iterator[Finding]:
 
 
 def _version_key(version: str) -> tuple[tuple[int, str], ...]:
-    """0.10 after 0.9; words after numbers."""
+    """Return a sort key: 0.10 after 0.9, words after numbers."""
     return tuple((int(part), "") if part.isdigit() else (1 << 30, part) for part in version.split("."))
 
 
@@ -126,7 +126,7 @@ def _slow_hops(documents: Documents) -> Iterator[Finding]:
     hops = [peer for peer in documents.serving if (peer.get("layer_ms") or 0) > 0]
     for peer in hops:
         others = [float(other["layer_ms"]) for other in hops if other is not peer]
-        own = float(peer["layer_ms"])  # as claimed: one that delivers less is an overclaim, which has its own cure
+        own = float(peer["layer_ms"])  # the claimed speed; an overclaim is a separate finding
         usual = median(others) if others else own
         if own > SLOW_RATIO * usual:
             start, end = peer["layers"]

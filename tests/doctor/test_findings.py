@@ -51,8 +51,8 @@ def test_only_what_nobody_loads_is_missing() -> None:
     )
     missing = [finding for finding in findings(of=room) if finding.severity == "error"]
     assert [finding.text.split(":")[0] for finding in missing] == [
-        "nobody serves layers 0..5",
-        "nobody serves layers 10..15",
+        "no node serves layers 0..5",
+        "no node serves layers 10..15",
     ]
     assert summary(room) == (
         "broken: layers 0..5, 10..15 missing; layers 5..10 loading, 30 %; layers 15..30 loading, 50 %"
