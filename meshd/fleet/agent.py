@@ -1,7 +1,7 @@
-"""The program that a device runs to answer: `meshd.fleet.device`, sent as text in front of each request.
+"""The remote agent: `meshd.fleet.device`, sent as source text before each request.
 
-What is sent: a line with the program's length, the program, the request's JSON line, and the bytes it carries. The device's part
-of the command line is the same for every question: find a Python that is new enough, let it read and run what comes.
+Wire format: a line with the program's length, the program, the request's JSON line, then the payload. The remote command is
+always the same: find a recent enough Python and run the program from stdin.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from meshd.fleet.device.main import MARK
 
-# Each after what it imports.
+# In dependency order.
 _ORDER: Final = (
     "meshd.user_text",
     *(
@@ -27,24 +27,24 @@ _NEW_ENOUGH: Final = "import sys; sys.exit(sys.version_info < (3, 11))"
 
 
 def remote_command(python: str | None = None) -> str:
-    """What ssh runs; ``python`` names an interpreter there, else the first of at least 3.11 is taken."""
+    """Return the command for ssh. ``python`` names the remote interpreter (default: the first that is 3.11 or newer)."""
     none = MARK + json.dumps({"trouble": "no Python 3.11 or newer here; install one, or name it with --python"})
     script = (
         f"for python in {' '.join([shlex.quote(python)] if python else _PYTHONS)}; do "
         f'if "$python" -c {shlex.quote(_NEW_ENOUGH)} 2>/dev/null; then exec "$python" -c {shlex.quote(_READ)}; fi; done; '
         f"echo {shlex.quote(none)}"
     )
-    return f"exec sh -c {shlex.quote(script)}"  # whatever the login shell is
+    return f"exec sh -c {shlex.quote(script)}"  # works under any login shell
 
 
 def message(request: dict[str, Any]) -> bytes:
-    """Program and request, as they go to stdin."""
+    """Encode the program and the request for stdin."""
     program = _program().encode()
     return b"%d\n" % len(program) + program + json.dumps(request).encode() + b"\n"
 
 
 def answer_in(output: str) -> dict[str, Any] | None:
-    """The answer among what a login shell may have printed; None when there is none."""
+    """Extract the response from output that may include login shell noise; None if absent."""
     for line in reversed(output.splitlines()):
         if line.startswith(MARK):
             document = json.loads(line.removeprefix(MARK))
@@ -53,7 +53,7 @@ def answer_in(output: str) -> dict[str, Any] | None:
 
 
 def _program() -> str:
-    """The modules as one program: their packages exist in name only, so that the same imports work as here."""
+    """Bundle the modules into one program, with stub packages so that their imports work unchanged."""
     sources = []
     for name in _ORDER:
         package, _, module = name.rpartition(".")

@@ -1,7 +1,7 @@
-"""Two disks with one identity: pure. A node key is made on its device and stays there; a copied disk brings it along.
+"""Detection of cloned disks, which share one node identity. Pure.
 
-A device that only got another address, or is named in another way, brings it along too. What tells the two apart is the machine:
-the hardware addresses that its makers gave its interfaces are on no disk. Where none can be seen it counts as a copy.
+A node key never leaves its device, so a duplicate means a copied disk or one device under a new name or address. Factory MAC
+addresses distinguish the two, because they are not stored on disk. A device without a readable one counts as a clone.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from meshd.fleet.ledger import LedgerEntry
 
 @dataclass(frozen=True, slots=True)
 class Disk:
-    """What was found on a device: its node key's hash ("" for none) and the machine's hardware addresses."""
+    """A device's node key hash ("" for none) and MAC addresses."""
 
     identity: str
     macs: tuple[str, ...] = ()
 
 
 def clones(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, str]:
-    """Devices that need a new identity, and whose they hold.
+    """Map each clone that needs a new identity to the identity's owner.
 
-    Whom the ledger knows with that key keeps it; among new devices the first does.
+    The owner is the device in the ledger with that key, otherwise the first new one.
     """
     return {device: str(owner) for device, owner, same in _held_elsewhere(found, known) if not same}
 
 
 def moved(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, Device]:
-    """Devices that are known under another name or address, and under which."""
+    """Map each device with a new name or address to its known one."""
     return {device: owner for device, owner, same in _held_elsewhere(found, known) if same}
 
 
 def _held_elsewhere(
     found: Mapping[Device, Disk], known: Sequence[LedgerEntry]
 ) -> Iterator[tuple[Device, Device, bool]]:
-    """Devices whose key another one holds already, which, and whether both are one machine."""
+    """Yield (device, key owner, same machine) for each duplicate node key."""
     owners = {entry.identity: (entry.device, entry.macs) for entry in reversed(known) if entry.identity}
     for device, disk in found.items():
         if disk.identity:

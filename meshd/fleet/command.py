@@ -74,7 +74,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--wait", type=_seconds, default=600, metavar="S", help="how long a device may take to serve (600)"
     )
-    parser.add_argument("--fleet", type=Path, metavar="DIR", help=f"what is remembered (default: {default_folder()})")
+    parser.add_argument("--fleet", type=Path, metavar="DIR", help=f"inventory folder (default: {default_folder()})")
     parser.add_argument("--dry-run", action="store_true", help="show every change, make none")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
     parser.add_argument(
@@ -92,15 +92,15 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run; the exit status. Errors are one line on stderr."""
+    """Run the command and return its exit status. Errors are one line on stderr."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a host's name may hold what the terminal's encoding lacks
+        sys.stdout.reconfigure(errors="replace")  # the terminal may be unable to encode a host name
     try:
         return _run(argv)
     except MeshdError as error:
         sys.stderr.write(f"mass-equip: {error.message}\n")
         return 2 if isinstance(error, UsageError) else 1
-    except OSError as error:  # such as no room for the wheels
+    except OSError as error:  # such as a full disk
         sys.stderr.write(f"mass-equip: {error}\n")
         return 1
     except KeyboardInterrupt:
@@ -127,7 +127,7 @@ def _run(argv: Sequence[str]) -> int:
 
 
 def _command(words: list[str]) -> str:
-    """Take the command from the words; equip where there is none. Raises UsageError for a host that looks like a command."""
+    """Pop the command from ``words`` (default: equip). Raises UsageError for a host that looks like a command."""
     if words[:1] and words[0] in _COMMANDS:
         return words.pop(0)
     for word in words:
@@ -150,7 +150,7 @@ def _with_ledger(command: str, options: argparse.Namespace, ledger: Ledger) -> i
         named = {device.where for device in devices}
         devices += [
             device for device in ledger.devices if device.where not in named
-        ]  # whoever lacks the new key is lost
+        ]  # a device without the new key would be locked out
         devices = [device for device in devices if lost is None or device.where != lost.where]
     with SshSession(Options(options.jump, options.identity, options.python)) as session, _place() as place:
         fleet = Fleet(devices, session.asker, ledger, parallel=options.parallel, wait_s=options.wait)
@@ -175,7 +175,7 @@ def _with_ledger(command: str, options: argparse.Namespace, ledger: Ledger) -> i
 
 
 def _known(ledger: Ledger, device: Device) -> Device:
-    """A device that is named without settings keeps those that it was given before."""
+    """Return the device with its stored settings if it was named without any."""
     bare = Device(device.host, device.user, device.port)
     return ledger.entry(device).device if device == bare else device
 
@@ -249,7 +249,7 @@ def _remove(fleet: Fleet, options: argparse.Namespace) -> None:
         worker.did("removed")
         fleet.ledger.forget(worker.device)
 
-    for worker in fleet.workers:  # one after another: what it held is taken over meanwhile
+    for worker in fleet.workers:  # one at a time, so that other nodes can take over the layers
         fleet.each(remove, [worker])
         if options.forget and not options.dry_run:
             fleet.ledger.forget(worker.device)

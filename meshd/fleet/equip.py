@@ -1,8 +1,8 @@
-"""`mass-equip`: from a machine that answers to SSH to a node that serves; a second run changes nothing.
+"""`mass-equip`: turn machines reachable over SSH into serving nodes, idempotently.
 
-Each step looks before it changes, so a run that was interrupted goes on where it stopped. All devices are installed at the same
-time. Then the first one seeds the room, and the others are started one after another, each once the one before has claimed its
-place: two devices that ask the election at the same moment would be sent to the same range.
+Each step checks before it changes anything, so an interrupted run can resume. Devices are installed in parallel. The first one
+then seeds the room. Each of the others starts once the previous one has claimed its layers, because simultaneous elections would
+pick the same range.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet, Worker, came_up, has_place, refuse_a_broken_room, tell, until
 
-DISK_MB = {"engine": 4000, "gguf": 600, "": 400}  # by pip's extra, with the wheels beside
+DISK_MB = {"engine": 4000, "gguf": 600, "": 400}  # by pip extra, including the wheels
 ENGINE_ARCHS = ("x86_64", "amd64", "aarch64", "arm64")  # which torch has wheels for
 ENGINE_RAM_MB = 900
-SETTLE_S = 20.0  # for a started device to claim its place before the next one asks
+SETTLE_S = 20.0  # time for a started device to claim layers before the next election
 _WITH = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
 _GGUF_NAME = re.compile(r"gguf|/.*:|(?<![a-z0-9])(i?q[1-8]_|mxfp4)", re.IGNORECASE)
 _AGAIN = "run this again to retry, or accept it with --no-engine"
@@ -39,7 +39,7 @@ _AGAIN = "run this again to retry, or accept it with --no-engine"
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What the command line asks for, for all devices. ``engine``, ``gguf``: None decides from model and machine."""
+    """Fleet-wide command-line options. If ``engine`` or ``gguf`` is None, the model and machine decide."""
 
     model: str | None = None
     flags: tuple[str, ...] = ()
@@ -53,20 +53,20 @@ class Wish:
 
 @dataclass(slots=True)
 class DevicePlan:
-    """What is known of one device before anything is changed."""
+    """One device's initial state and planned changes."""
 
     facts: dict[str, Any]
     preparations: list[dict[str, str]]
-    renew: str = ""  # whose identity it holds
+    renew: str = ""  # the device it was cloned from
     stamp: str = ""
-    extra: str = ""  # pip's, which brings its engine
-    text: str = ""  # of meshd.toml
-    dirty: bool = False  # a running daemon does not know of a change yet
-    lacking: str = ""  # why it has no engine although it should
+    extra: str = ""  # the pip extra for its engine
+    text: str = ""  # contents of meshd.toml
+    dirty: bool = False  # a change awaits a daemon restart
+    lacking: str = ""  # why the engine failed to install
 
     @property
     def to_install(self) -> str:
-        """What is not there yet; "" for nothing. An engine that could not be installed is tried again."""
+        """The software still to install, or "". A failed engine install is retried."""
         if self.facts["stamp"] != self.stamp:
             return f"meshd {self.stamp}{_WITH[self.extra]}"
         return ENGINE_NAMES[self.extra] if self.extra and not (self.facts["environment"] or {}).get("engine") else ""
@@ -74,7 +74,7 @@ class DevicePlan:
 
 @dataclass(slots=True)
 class RoomFacts:
-    """What the devices that run tell those that follow."""
+    """Facts from running devices, used to set up later ones."""
 
     seeds: list[str] = field(default_factory=list)  # mesh addresses
     http: str = ""
@@ -84,7 +84,7 @@ class RoomFacts:
     gguf: bool = False  # the format of its model
 
     def learn(self, seen: dict[str, Any]) -> None:
-        """From what a device's own daemon says."""
+        """Update from a daemon's ``look`` response."""
         me = seen.get("self")
         if not me or not me["mesh"]:
             return
@@ -93,11 +93,11 @@ class RoomFacts:
         self.digest = seen["hive"]["digest"] or self.digest
         self.gguf = self.gguf or me.get("engine") == "llama"
         self.held += [me["layers"]] if me["layers"] else []
-        host = me["mesh"].rpartition(":")[0]  # it may listen on 0.0.0.0; where it is reached is in its advert
+        host = me["mesh"].rpartition(":")[0]  # HTTP may be bound to 0.0.0.0, so use the advertised host
         self.http = self.http or f"http://{host}:{str(me['http']).rpartition(':')[2]}"
 
     def in_turn(self) -> list[int] | None:
-        """The next of the ranges that others hold, for a device that cannot ask."""
+        """Return a held range in round-robin order, for a device whose election failed."""
         if not self.held:
             return None
         self.handed_out += 1
@@ -105,7 +105,7 @@ class RoomFacts:
 
 
 class Equipping:
-    """One run over a fleet. ``guides``: devices of the same room that are not to be changed, to ask about it."""
+    """One equip run. ``guides`` are other devices of the room, which are queried but not changed."""
 
     def __init__(self, fleet: Fleet, guides: Sequence[Worker], wish: Wish, cargo: Cargo, place: Path) -> None:
         self.fleet, self.guides, self.wish, self.cargo = fleet, guides, wish, cargo
@@ -115,8 +115,10 @@ class Equipping:
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
-        """Raises nothing for a device: its outcome says what happened. LocalError: there is no model to serve, or the room lacks
-        layers at the end."""
+        """Equip all devices, recording failures in their outcomes.
+
+        Raises LocalError if there is no model to serve, or the room lacks layers at the end.
+        """
         self.fleet.each(self._look_at)
         self._find_clones()
         self.fleet.each(self._meet)
@@ -164,7 +166,7 @@ class Equipping:
                 ledger.put(entry)
 
     def _meet(self, worker: Worker) -> None:
-        """A device that serves already tells of its room."""
+        """Collect room facts from a device that is already running."""
         plan = self.plans[worker.device]
         if plan.facts["running"] is None or plan.renew:
             return
@@ -184,13 +186,13 @@ class Equipping:
             self.room.learn(seen)
 
     def _refuse_a_room_without_model(self) -> None:
-        """Nobody would ever serve, and every device would be waited for."""
+        """Fail early without a model; otherwise the wait for every device would time out."""
         named = self.wish.model or any('\nmodel = "' in plan.facts["config"] for plan in self.plans.values())
         if self.plans and not named and not self.room.seeds:
-            raise LocalError("nobody runs yet, so the room needs a model: say --model smollm2-135m, for example")
+            raise LocalError("no node runs yet, so the room needs a model: pass --model smollm2-135m, for example")
 
     def _judge(self, worker: Worker) -> None:
-        """Whether the device can be a node at all, and what it is to become."""
+        """Check that the device can be a node, and plan its installation and settings."""
         plan = self.plans[worker.device]
         facts = plan.facts
         worker.outcome.facts |= {"service": facts["service"], "privilege": facts["privilege"]}
@@ -210,7 +212,7 @@ class Equipping:
         return settings.text_of(wanted)
 
     def _say(self, worker: Worker) -> None:
-        """--dry-run: what the rest of this class would do."""
+        """List the planned changes for --dry-run."""
         plan = self.plans[worker.device]
         facts, key = plan.facts, self.fleet.ledger.key
         changes = [step["text"] for step in plan.preparations if step["state"] == "todo"]
@@ -248,7 +250,7 @@ class Equipping:
         about = self._installer.build(worker, plan.facts, plan.extra)
         plan.lacking = about["warning"]
         if plan.lacking and plan.facts["stamp"] == plan.stamp:
-            return  # as before
+            return  # nothing changed
         worker.ask("switch", stamp=plan.stamp)
         worker.did(f"installed meshd {about['version']}{_WITH[plan.extra if about['engine'] else '']}")
         plan.dirty = True
@@ -275,7 +277,7 @@ class Equipping:
         worker.doing(f"serves {'..'.join(map(str, layers)) if layers else 'no layers'}")
 
     def _give_key(self, worker: Worker, plan: DevicePlan) -> None:
-        """The ledger's ring, else the device's own, else a new one; whoever comes first decides for all."""
+        """Install the mesh key: the ledger's, else the device's own, else a new one. The first device decides for all."""
         ledger = self.fleet.ledger
         with self._turn:
             if not ledger.key:
@@ -288,23 +290,23 @@ class Equipping:
 
     def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
         if not plan.facts["config"]:
-            plan.text = self._settings(worker.device, "")  # whom to join: those that run by now
+            plan.text = self._settings(worker.device, "")  # use the devices running by now as seeds
         if plan.facts["config"] != plan.text:
             worker.ask("set_config", text=plan.text)
             worker.did("wrote meshd.toml")
             plan.dirty = True
 
     def _bring_up(self, worker: Worker, plan: DevicePlan) -> dict[str, Any]:
-        """What it says of itself once it serves and another node has admitted it."""
+        """Start or restart the node as needed. Return its ``look`` response once it serves and a peer has admitted it."""
         version, others = self.cargo.version, [*self.fleet.workers, *self.guides]
         before = None
         if plan.facts["running"] is not None and not plan.renew and plan.dirty:
-            with self._turn:  # it serves: one at a time, as an upgrade
+            with self._turn:  # already serving: rolling restart, as in an upgrade
                 seen = rolling.restart(worker, self.fleet, version=version, accept_gap=self.wish.accept_gap)
             worker.did("restarted")
             return seen
         if plan.facts["running"] is None or plan.renew:
-            with self._turn:  # one at a time finds its place
+            with self._turn:  # one election at a time
                 self._suggest_range(worker, plan)
                 worker.doing("starting")
                 before = worker.ask("restart")["before"]
@@ -316,9 +318,9 @@ class Equipping:
         return seen
 
     def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:
-        """Where a new device starts: what the live room's election says, else in turn what others hold.
+        """Choose a new device's initial range by election, falling back to round-robin over the held ranges.
 
-        It is written as the range that the device held last, so the device stays free to move when the room needs it elsewhere.
+        It is stored as the last held range, so the device can still move later.
         """
         held_before = plan.facts["range"] and not plan.renew
         if held_before or worker.device.layers not in (None, "auto") or not self.room.http or not self.room.digest:
@@ -336,7 +338,7 @@ class Equipping:
         worker.ask("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:
-        """The next election must count this one. A device that takes longer (a download) has been long enough in the way."""
+        """Wait for the device's claim, so that the next election counts it. Give up on a slow one (a download)."""
 
         def settled() -> bool:
             seen = worker.ask("look")
@@ -354,7 +356,7 @@ def _disk(facts: dict[str, Any]) -> Disk:
 
 
 def extra_for(wish: Wish, facts: dict[str, Any], *, gguf_room: bool = False) -> str:
-    """pip's extra with the engine to install: asked for, or of use and possible; "" for none. The rehearsal model needs none."""
+    """Return the pip extra for the requested engine, else for a usable one, else "". The hash model needs none."""
     rehearsal = (wish.model or "").startswith("hash:") or (wish.model is None and 'model = "hash:' in facts["config"])
     gguf = wish.gguf
     if gguf is None:
@@ -366,7 +368,7 @@ def extra_for(wish: Wish, facts: dict[str, Any], *, gguf_room: bool = False) -> 
 
 
 class Installer:
-    """Makes environments on devices; changes nothing that runs. ``place`` is a folder for this run."""
+    """Builds environments on devices without affecting running daemons. ``place`` is this run's scratch folder."""
 
     def __init__(self, wish: Wish, cargo: Cargo, ledger: Ledger, place: Path) -> None:
         self._wish, self._cargo, self._place = wish, cargo, place
@@ -377,16 +379,16 @@ class Installer:
         return self._cargo.stamp(extra=extra, system_site_packages=self._wish.system_site_packages)
 
     def compile(self, worker: Worker, facts: dict[str, Any], extra: str) -> None:
-        """What has to be compiled. Call it for all devices before `build` for any."""
+        """Compile llama.cpp if needed. Call this for all devices before any `build`."""
         if self._compiles(extra):
             self._llama.compile(worker, facts)
 
     def _compiles(self, extra: str) -> bool:
-        """With ``--wheels`` there is no network, and pip finds what there is."""
+        """Return whether to compile llama.cpp. With ``--wheels``, pip is offline and uses the supplied wheels."""
         return extra == "gguf" and not self._wish.offline
 
     def build(self, worker: Worker, facts: dict[str, Any], extra: str) -> dict[str, Any]:
-        """What the new environment says of itself. One without an engine does not replace one with it: DeviceFailed."""
+        """Build an environment and return its metadata. Raises DeviceFailed if the device would lose its engine."""
         beside = [self._llama.wheel(facts)] if self._compiles(extra) else []
         with self._packing:
             payload = self._cargo.pack(facts["arch"], self._place, beside)
@@ -409,7 +411,7 @@ class Installer:
 
 
 def remember(ledger: Ledger, worker: Worker) -> None:
-    """Note a device that serves."""
+    """Record a serving device in the ledger."""
     facts = worker.outcome.facts
     disk = _disk(worker.ask("facts", preparations=[])["facts"])
     ledger.put(LedgerEntry(worker.device, facts["node_id"], facts["name"], disk.identity, disk.macs))

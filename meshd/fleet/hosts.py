@@ -1,4 +1,4 @@
-"""Who is to be equipped: from the command line, a list, or a TOML file. Raises UsageError naming the line or the key."""
+"""The device inventory, from the command line or a list, CSV or TOML file. Raises UsageError naming the line or key."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _DESTINATION: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """One machine and what only it is told. ``flags`` are `meshd start`'s; ``layers`` pins a range."""
+    """One machine and its own settings. ``flags`` are for `meshd start`; ``layers`` pins a range."""
 
     host: str
     user: str | None = None
@@ -40,12 +40,12 @@ class Device:
 
     @property
     def where(self) -> tuple[str, str | None, int | None]:
-        """What makes it the same device in two lists."""
+        """The key that identifies a device across lists."""
         return self.host, self.user, self.port
 
 
 def parse(text: str) -> Device:
-    """``USER@HOST[:PORT]``; the user may be left to ssh's own configuration, IPv6 stands in brackets."""
+    """Parse ``USER@HOST[:PORT]``. The user defaults to ssh's configuration; IPv6 addresses go in brackets."""
     found = _DESTINATION.fullmatch(text.strip().removeprefix("ssh://").rstrip("/"))
     # A leading dash would be an option to ssh.
     if (
@@ -71,11 +71,13 @@ def _is_ipv6(text: str) -> bool:
 
 
 def read_file(path: Path) -> list[Device]:
-    """Devices of a file: ``[[device]]`` tables of TOML, a spreadsheet's CSV whose first row names the columns, or a list, one
-    device a line, with ``#`` comments. Raises UsageError for a file without any device, too."""
+    """Read devices from TOML ``[[device]]`` tables, a CSV with a header row, or a list with one device per line.
+
+    Lists may have ``#`` comments. Raises UsageError, also for a file without devices.
+    """
     try:
         text = user_text.read(path)
-        lines = [entry for entry in user_text.entries(text) if not re.fullmatch("sep=.", entry[1])]  # Excel's own note
+        lines = [entry for entry in user_text.entries(text) if not re.fullmatch("sep=.", entry[1])]  # added by Excel
         if path.suffix.lower() == ".toml" or any(line.startswith("[[") for _, line in lines):
             found = _from_toml(text, path)
         elif lines and (re.search(r"[,;\t]", lines[0][1].partition("#")[0]) or _key(lines[0][1]) == "host"):
@@ -99,7 +101,7 @@ def _from_line(line: str, where: str) -> Device:
 
 
 def _from_csv(lines: Sequence[tuple[int, str]], path: Path) -> list[Device]:
-    """Rows of a spreadsheet, separated by commas, semicolons or tabs. Columns of its owner's (remarks) mean nothing here."""
+    """Parse rows separated by commas, semicolons or tabs. Unrelated columns, such as remarks, are ignored."""
     separator = max(",;\t", key=lines[0][1].count)
     rows = csv.reader((line for _, line in lines), delimiter=separator)
     columns = [_key(name) for name in next(rows)]
@@ -119,7 +121,7 @@ def _from_csv(lines: Sequence[tuple[int, str]], path: Path) -> list[Device]:
 
 
 def gather(words: Iterable[str], file: Path | None) -> list[Device]:
-    """All that were named, each once; what the file says of a device counts for its name on the line too."""
+    """Return all named devices, deduplicated. The file's settings also apply to a device named on the command line."""
     listed = read_file(file) if file is not None else []
     devices = {device.where: device for device in [parse(word) for word in words]}
     devices |= {device.where: device for device in listed}
@@ -142,7 +144,7 @@ def _from_toml(text: str, path: Path) -> list[Device]:
 
 
 def _key(given: str) -> str:
-    """The key or column that a name stands for; an unknown one as it is."""
+    """Return the canonical key or column name; unknown names are unchanged."""
     return _ALIASES.get(user_text.find_key(given, _ALIASES) or "") or user_text.find_key(given, _KEYS) or given
 
 
@@ -180,7 +182,7 @@ def _from_table(given: Any, where: str) -> Device:
 
 
 def _number(table: Mapping[str, Any], key: str, read: Callable[[str], int], where: str) -> int | None:
-    """A number of a table, also as text: spreadsheets and people put quotes around it."""
+    """Parse a numeric field, which spreadsheets and users may have quoted."""
     try:
         return read(str(table[key]).removesuffix(".0")) if key in table else None
     except ValueError as error:
@@ -194,8 +196,10 @@ def _port(text: str) -> int:
 
 
 def settings_of(flags: Sequence[str], where: str) -> dict[str, str | bool]:
-    """`meshd start`'s flags as keys of meshd.toml: ``--kv-reserve 0.3 --no-mdns`` -> kv_reserve, mdns. The values are judged by
-    the device's own meshd. Raises UsageError for what is not a flag."""
+    """Convert `meshd start` flags to meshd.toml keys: ``--kv-reserve 0.3 --no-mdns`` -> kv_reserve, mdns.
+
+    The device's meshd validates the values. Raises UsageError for an argument that is not a flag.
+    """
     found: dict[str, str | bool] = {}
     words = list(flags)
     while words:

@@ -1,8 +1,7 @@
-"""What the administrator's machine remembers of a fleet: its devices and its mesh key, in one folder (0700).
+"""The ledger: a fleet's inventory and mesh key, in one folder (0700) on the administrator's machine.
 
-A later `status`, `upgrade` or `rotate-key` then means every device, not those that somebody remembered to type. The key ring is
-here, too, so that a new device gets it without asking an old one. `rotation.json` exists while a rotation is under way.
-Raises LocalError.
+It lets `status`, `upgrade` and `rotate-key` cover every device without a list. New devices get the key ring from here, not from
+another device. `rotation.json` exists during a key rotation. Raises LocalError.
 """
 
 from __future__ import annotations
@@ -26,15 +25,13 @@ from meshd.fleet.hosts import Device
 
 
 def default_folder() -> Path:
-    """Beside the other settings of the user."""
+    """Return the ledger folder in the user's config directory."""
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "meshd" / "fleet"
 
 
 @contextlib.contextmanager
 def alone(folder: Path) -> Iterator[None]:
-    """Nobody else changes this fleet meanwhile: two runs would make two keys, or forget each other's devices.
-
-    Raises LocalError."""
+    """Lock the ledger. Concurrent runs would create two keys or drop each other's devices. Raises LocalError."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         file = (folder / "lock").open("w", encoding="ascii")
@@ -42,7 +39,7 @@ def alone(folder: Path) -> Iterator[None]:
         raise LocalError(f"{folder} cannot be used: {error.strerror or error}; choose another with --fleet") from None
     with file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # goes with the process, however that ends
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # released however the process exits
         except OSError:
             raise LocalError(f"another mass-equip changes the fleet of {folder}; wait until it is done") from None
         yield
@@ -50,8 +47,10 @@ def alone(folder: Path) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class LedgerEntry:
-    """A device and who it was when it was last seen. ``identity``: the hash of its node key, to notice a cloned disk; ``macs``
-    tell the machine under another address from one."""
+    """A device and its last known identity.
+
+    ``identity`` is its node key's hash, to detect cloned disks. ``macs`` distinguish a clone from a changed address.
+    """
 
     device: Device
     node_id: str = ""
@@ -62,7 +61,7 @@ class LedgerEntry:
 
 @dataclass(slots=True)
 class Ledger:
-    """The folder's content; `save` after a change. ``flags``: what all devices were told, until they are told otherwise."""
+    """The ledger's contents; call `save` after a change. ``flags``: the fleet-wide flags, kept until replaced."""
 
     folder: Path
     entries: list[LedgerEntry] = field(default_factory=list)
@@ -89,7 +88,7 @@ class Ledger:
         return next((entry for entry in self.entries if entry.device.where == device.where), LedgerEntry(device))
 
     def put(self, entry: LedgerEntry) -> None:
-        """Add or replace, keeping the order in which devices came."""
+        """Add or replace an entry, keeping insertion order."""
         where = entry.device.where
         if any(known.device.where == where for known in self.entries):
             self.entries = [entry if known.device.where == where else known for known in self.entries]
@@ -103,7 +102,7 @@ class Ledger:
 
     @property
     def key(self) -> list[str]:
-        """The ring's lines, the key that sends first; empty while there is none."""
+        """The key ring's lines, the sending key first; empty if there is none."""
         return key_lines(self._read("mesh.key"))
 
     def set_key(self, lines: list[str]) -> None:

@@ -1,7 +1,7 @@
-"""llama.cpp for a fleet: compiled once for each kind of device, kept with the fleet, and carried to the others of that kind.
+"""llama.cpp wheels: compiled once per kind of device, cached with the ledger and copied to the others of that kind.
 
-A build for the very processor is several times as fast as a generic one, takes minutes to an hour, and ends a process on a lesser
-processor. So devices are of one kind only if their processors' features and their C libraries are equal.
+A native build is several times as fast as a generic one, takes minutes to an hour, and crashes on a CPU with fewer features.
+Devices are therefore of one kind only if their CPU features and C libraries match.
 """
 
 from __future__ import annotations

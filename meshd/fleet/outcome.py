@@ -1,4 +1,4 @@
-"""What happened to each device, and how it is shown: lines or a live table while it happens, a table or JSON at the end."""
+"""Per-device results and their display: lines or a live table during the run, a table or JSON at the end."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshd.fleet.hosts import Device
 
 @dataclass(slots=True)
 class Outcome:
-    """One device. ``changes``: what was done, or with --dry-run would be; ``error``: why it failed."""
+    """One device's result. ``changes``: what was done, or with --dry-run would be. ``error``: why it failed."""
 
     device: Device
     changes: list[str] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Outcome:
 
 
 class ProgressTable:
-    """Tells, from any thread, what each device is doing: a table that is redrawn on a terminal, else a line each time."""
+    """Thread-safe progress display: a live table on a terminal, otherwise one line per update."""
 
     def __init__(self, outcomes: list[Outcome], stream: TextIO | None = None) -> None:
         self._outcomes = outcomes
@@ -85,8 +85,10 @@ def document(command: str, outcomes: list[Outcome], **more: Any) -> str:
 
 
 def table(outcomes: list[Outcome], *, dry_run: bool = False, stopped: bool = False) -> str:
-    """For people: a line for each device, under it what was done and what is to be said. ``stopped``: not all was looked at, so
-    that nothing was found to do says nothing."""
+    """Format the report: a line per device, followed by its changes and warnings.
+
+    ``stopped``: the run ended early, so an empty change list does not mean "nothing to do".
+    """
     lines = []
     for outcome in outcomes:
         facts = outcome.facts

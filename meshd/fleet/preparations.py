@@ -1,8 +1,7 @@
-"""What beside meshd would stop it on a device, as data: a check, a change and its undoing, in POSIX sh.
+"""System preparations that meshd needs, as data: a check, a change and an undo script in POSIX sh.
 
-Pure text: the device runs it (device/preparing.py, which also says what a check's exit status means). Whatever is not there
-(no Wi-Fi, no ufw, no systemd) is fine as it is. An undo that depends on what was there before reads it where the change wrote
-it down, under /var/lib/meshd-undo.
+device/preparing.py runs them and defines the checks' exit statuses. A check passes if its component (Wi-Fi, ufw, systemd) is
+absent. A change saves any previous state that its undo needs under /var/lib/meshd-undo.
 """
 
 from __future__ import annotations
@@ -11,12 +10,12 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any, Final
 
-KEEP: Final = "/var/lib/meshd-undo"  # what a change found, for its undo; root's, as the changes are
+KEEP: Final = "/var/lib/meshd-undo"  # saved state for undo scripts; owned by root, which makes the changes
 
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """``change`` says in a few words what ``do`` does: it is what --dry-run shows."""
+    """One preparation. ``change`` summarises ``do`` for --dry-run."""
 
     name: str
     change: str
@@ -30,7 +29,7 @@ class Preparation:
 
 
 def preparations(http_port: int, mesh_port: int) -> list[Preparation]:
-    """All of them, in the order in which they are done."""
+    """Return all preparations in execution order."""
     ports = ((http_port, "tcp"), (mesh_port, "tcp"), (mesh_port, "udp"), (5353, "udp"))
     return [_venv(), _ufw(ports), _firewalld(ports), _nft(ports), _wifi(), _sleep(), _time(), _linger()]
 
@@ -86,7 +85,7 @@ def _firewalld(ports: Ports) -> Preparation:
 
 
 def _nft(ports: Ports) -> Preparation:
-    """Rules that somebody wrote by hand are theirs to change: a wrong guess locks the administrator out."""
+    """Check custom nftables rules without changing them: a wrong guess locks the administrator out."""
     rules = "; ".join(f"{kind} dport {port} accept" for port, kind in ports)
     return Preparation(
         name="nftables",
@@ -105,7 +104,7 @@ def _nft(ports: Ports) -> Preparation:
 
 
 def _wifi() -> Preparation:
-    """Power save lets a radio sleep through datagrams: seconds of silence that look like a death."""
+    """Disable Wi-Fi power save. A sleeping radio misses datagrams for seconds, so the node looks dead."""
     each = "for device in $(iw dev 2>/dev/null | sed -n 's/^[[:space:]]*Interface //p'); do"
     rule = 'ACTION=="add", SUBSYSTEM=="net", KERNEL=="wl*", RUN+="/usr/sbin/iw dev $name set power_save off"'
     return Preparation(
@@ -158,7 +157,7 @@ def _sleep() -> Preparation:
 
 
 def _time() -> Preparation:
-    """meshd does not read the wall clock, but certificates of package servers do."""
+    """Enable NTP. meshd does not need the wall clock, but checking package servers' certificates does."""
     return Preparation(
         name="time",
         change="switch network time on",
@@ -173,7 +172,7 @@ def _time() -> Preparation:
 
 
 def _linger() -> Preparation:
-    """A user's services end with the last login, unless the user lingers. A system service needs none of this."""
+    """Enable lingering, so that user services survive the last logout. System services do not need it."""
     return Preparation(
         name="linger",
         change="let the user's services run without a login",

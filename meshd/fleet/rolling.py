@@ -1,4 +1,4 @@
-"""Restarts a node that serves without the room noticing: never below one replica of what it holds, and only when drained."""
+"""Rolling restart: drain and restart a serving node while each of its layers keeps a replica."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, came_up, until
 
 REDUNDANCY_S: Final = 240.0
-"""A room that is moving layers around settles within this; one that never will is said. A node stays on a range for two minutes
-before it looks for a thinner one, and each restart before this one began that anew."""
+"""How long to wait for rebalancing before reporting a failure.
+
+A node keeps a range for two minutes before it looks for a less replicated one, and each earlier restart reset that timer.
+"""
 
 DRAIN_S: Final = 60
 
 
 def alone_with(hive: dict[str, Any], layers: list[int] | None) -> list[list[int]]:
-    """The ranges that only a holder of ``layers`` has: what would be missing without it. Pure."""
+    """Return the parts of ``layers`` that have no second replica. Pure."""
     if layers is None:
         return []
     start, end = layers
@@ -23,7 +25,7 @@ def alone_with(hive: dict[str, Any], layers: list[int] | None) -> list[list[int]
 
 
 def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> dict[str, Any]:
-    """Wait until others hold its layers, drain, restart, wait until it serves and is admitted. What it says of itself then."""
+    """Wait for other replicas, drain and restart. Return the node's ``look`` response once it serves and is admitted."""
     if not accept_gap:
         _wait_for_others(worker)
     worker.doing("draining")
@@ -43,20 +45,20 @@ def _wait_for_others(worker: Worker) -> None:
     def held_elsewhere() -> bool:
         seen = worker.ask("look")
         if "hive" not in seen:
-            return True  # it does not answer: a restart takes nothing away
+            return True  # unresponsive, so a restart loses nothing
         alone[:] = alone_with(seen["hive"], seen["status"]["layers"])
         return not alone
 
     def lacking() -> str:
         ranges = ", ".join(f"{start}..{end}" for start, end in alone)
-        return f"layers {ranges} are on this device alone; add a device, or say --accept-gap"
+        return f"layers {ranges} are on this device alone; add a device, or pass --accept-gap"
 
     worker.doing("waiting until its layers are held elsewhere")
     until(held_elsewhere, REDUNDANCY_S, lacking)
 
 
 def wait_until_admitted(worker: Worker, others: list[Worker], seen: dict[str, Any], wait_s: float) -> None:
-    """Another node has proven it. A node without layers has nothing to prove, the only one of a room nobody to ask."""
+    """Wait until a peer admits the node. Return at once if it has no layers or no peers."""
     watchers = [other for other in others if other is not worker and other.outcome.facts.get("node_id")]
     if not watchers or not seen["status"]["layers"]:
         return
@@ -78,7 +80,7 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: dict[str, An
 
     def lacking() -> str:
         if "node_id" not in last:
-            return f"{last.get('by', 'nobody')} does not see it: are its mesh port (TCP and UDP) open to the others?"
+            return f"{last.get('by', 'nobody')} does not see it: is its mesh port (TCP and UDP) open to the others?"
         return f"{last['by']} has not admitted it: {last['incompatible'] or last['admission'] or 'no verdict yet'}"
 
     until(admitted, wait_s, lacking)

@@ -1,9 +1,8 @@
-"""`mass-equip rotate-key`: a new mesh key for every device, while the room serves.
+"""`mass-equip rotate-key`: rotate the mesh key on every device while the room serves.
 
-Three steps, each finished everywhere before the next: all accept the new key, all send with it, all forget the old one. Two
-devices that are one step apart always know each other's first key. Before the last step clients get a while to change to the API
-key that the new key derives: both are good until then. The new key is noted before the first device gets it, so a
-rotation that was interrupted goes on where it stopped when it is called again.
+Each of three steps finishes everywhere before the next: accept the new key, send with it, drop the old one. Devices one step
+apart always accept each other's sending key. Before the last step, clients get a grace period in which both derived API keys
+work. The new key is saved before any device gets it, so an interrupted rotation resumes on the next run.
 """
 
 from __future__ import annotations
@@ -24,21 +23,23 @@ STEPS: Final = ("accept the new key", "send with the new key", "forget the old k
 
 
 def rings(old: list[str], new: str) -> tuple[list[str], list[str], list[str]]:
-    """The ring of each step, from a ring that has another key than the new one. Pure."""
+    """Return the key ring for each step. ``old`` must contain a key other than ``new``. Pure."""
     first = next(line for line in old if line != new)
     return [first, new], [new, first], [new]
 
 
 def steps_left(old: list[str], new: str) -> list[tuple[str, list[str]]]:
-    """The steps and rings that are still to come. ``old`` is the last one that every device has: to go back behind it would be to
-    send with a key that a device may have forgotten by now. Pure."""
+    """Return the remaining steps with their rings. Pure.
+
+    ``old`` is the last ring that reached every device. Repeating an earlier step could send with a key that a device has dropped.
+    """
     steps = list(zip(STEPS, rings(old, new), strict=True))
     done = [ring for _, ring in steps].index(old) + 1 if old in (ring for _, ring in steps) else 0
     return steps[done:]
 
 
 def barred_id(ledger: Ledger, word: str) -> tuple[str, Device | None]:
-    """Who ``--except`` means: a node id, a node's name or a device of the ledger. Raises UsageError."""
+    """Resolve ``--except``: a node id, a node name or a device in the ledger. Raises UsageError."""
     found = [
         entry for entry in ledger.entries if word in (entry.node_id, entry.name, str(entry.device), entry.device.host)
     ]
@@ -52,15 +53,18 @@ def barred_id(ledger: Ledger, word: str) -> tuple[str, Device | None]:
 
 
 class Rotation:
-    """One run. ``barred``: a node id that no link accepts from now on, and that does not get the new key. ``grace_s``: how long
-    clients may still send the old API key once the new one is in the ledger."""
+    """One key rotation.
+
+    ``barred``: a node id to block on all links and exclude from the new key. ``grace_s``: how long the old API key stays valid
+    once the new one is in the ledger.
+    """
 
     def __init__(self, fleet: Fleet, barred: str = "", *, grace_s: float = 10.0, dry_run: bool = False) -> None:
         self.fleet, self.barred, self.grace_s, self.dry_run = fleet, barred, grace_s, dry_run
         self.ledger = fleet.ledger
 
     def run(self) -> None:
-        """Raises LocalError when not every device can take part: nothing is lost by waiting, and much by going on."""
+        """Rotate the key. Raises LocalError unless every device can take part: waiting is safe, continuing is not."""
         self.fleet.each(self._look)
         self._all_well("nothing was changed")
         if self.dry_run:
@@ -74,7 +78,7 @@ class Rotation:
             self.ledger.set_key(self.fleet.workers[0].ask("get_key")["lines"])
         if self._was_complete():
             self.ledger.set_rotation({})
-            if not self.barred:  # who is to be shut out has that key, too: he is shut out by another one
+            if not self.barred:  # a barred node has that key too, so barring needs another rotation
                 for worker in self.fleet.workers:
                     worker.outcome.warnings.append(
                         "the interrupted rotation had been done; run this again for another key"
@@ -110,7 +114,7 @@ class Rotation:
         return bool(self.ledger.rotation) and self.ledger.key == [self.ledger.rotation["new"]]
 
     def _new_key(self) -> str:
-        """The key of the rotation under way, else a fresh one, made by a device and noted before it is used."""
+        """Return the pending rotation's key, or generate one on a device and save it before use."""
         if not self.ledger.rotation:
             self.ledger.set_rotation({"new": self.fleet.workers[0].ask("new_key")["lines"][0]})
         return str(self.ledger.rotation["new"])
@@ -131,6 +135,6 @@ class Rotation:
         failed = [str(worker.device) for worker in self.fleet.workers if worker.outcome.error]
         if failed:
             raise LocalError(
-                f"{', '.join(failed)} cannot take part: {stopped}. Cure it and run this again; a device that is gone for good"
+                f"{', '.join(failed)} cannot take part: {stopped}. Fix it and run this again; a device that is gone for good"
                 " is left out with --except, or forgotten with: mass-equip remove --forget"
             )

@@ -1,4 +1,4 @@
-"""What a device is told: the text of its meshd.toml, decided from the command, the device and what it was told before."""
+"""Generates a device's meshd.toml from the command line, the device's settings and its previous file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshd.vocabulary import Endpoint
 HEAD: Final = (
     "# Written by mass-equip; overwritten by its next run. A device's own settings belong into its [[device]] table.\n"
 )
-MAX_SEEDS: Final = 3  # to join through; from there on gossip knows everybody
+MAX_SEEDS: Final = 3  # gossip discovers the other nodes
 HTTP_PORT: Final = 8090
 MESH_PORT: Final = 8091
 
@@ -22,10 +22,10 @@ MESH_PORT: Final = 8091
 def settings(
     device: Device, *, model: str | None, flags: Sequence[str], seeds: Sequence[str], before: str
 ) -> dict[str, Any]:
-    """The keys of meshd.toml. ``flags`` are for all devices, the device's own win.
+    """Return the keys of meshd.toml. The device's flags override the fleet-wide ``flags``.
 
-    Whom to join is decided once: a later run, which sees other devices alive, must not change a file that works. A model that is
-    not named again stays.
+    Seeds are chosen once, so a later run that sees other live devices leaves a working file alone. The model stays unless a new
+    one is given.
     """
     told = _told(before)
     found: dict[str, Any] = {}
@@ -42,7 +42,7 @@ def settings(
 
 
 def text_of(settings: Mapping[str, Any]) -> str:
-    """As TOML. JSON's strings, lists and truth values are TOML's too."""
+    """Format settings as TOML. JSON strings, lists and booleans are valid TOML."""
     return HEAD + "".join(
         f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in sorted(settings.items())
     )
@@ -60,11 +60,11 @@ def _port(endpoint: object, default: int) -> int:
             f"localhost:{text.removeprefix(':')}" if re.fullmatch(r":?\d+", text) else text, default
         ).port
     except ValueError:
-        return default  # the device's own meshd says what is wrong with it
+        return default  # the device's meshd reports the error
 
 
 def _told(before: str) -> dict[str, Any] | None:
-    """What this device was told by an earlier run; None for a file that is not ours, or damaged: it is replaced."""
+    """Parse an earlier run's settings. Return None for a foreign or damaged file, which gets replaced."""
     if not before.startswith(HEAD):
         return None
     try:

@@ -1,7 +1,6 @@
-"""Asks a device over OpenSSH. One connection per device is kept open for the run and shared by its questions.
+"""The OpenSSH transport. All requests to a device share one connection for the run.
 
-BatchMode: ssh never asks for anything; what it would have asked for is an error that says so. A device's host key is taken on
-first sight and insisted on afterwards. Raises DeviceFailed.
+BatchMode turns every ssh prompt into an error. Host keys are trusted on first use and enforced afterwards. Raises DeviceFailed.
 """
 
 from __future__ import annotations
@@ -24,20 +23,20 @@ CONNECT_S = 15
 
 
 class DeviceFailed(Exception):
-    """A device that cannot be asked or cannot do what it was asked; the message is for the report."""
+    """A device is unreachable or a request failed on it. The message goes into the report."""
 
 
 class Asker(Protocol):
-    """How the work asks a device: over SSH, or of a fake in tests."""
+    """The transport to a device: SSH, or a fake in tests."""
 
     def ask(self, do: str, *, payload: Path | None = None, timeout_s: float = 300, **request: Any) -> dict[str, Any]:
-        """Raises DeviceFailed."""
+        """Send a request and return the response. Raises DeviceFailed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """``jump``: ssh's -J; ``identity``: -i; ``python``: the interpreter there."""
+    """SSH options. ``jump``: -J; ``identity``: -i; ``python``: the remote interpreter."""
 
     jump: str | None = None
     identity: Path | None = None
@@ -64,7 +63,7 @@ class SshSession:
         for device in self._opened:
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
                 words = [*self.words(device)[:-1], "-O", "exit", self.words(device)[-1]]
-                subprocess.run(words, capture_output=True, timeout=5, check=False)  # noqa: S603 - ssh's own words
+                subprocess.run(words, capture_output=True, timeout=5, check=False)  # noqa: S603 - our own arguments
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def asker(self, device: Device) -> SshAsker:
@@ -72,7 +71,7 @@ class SshSession:
         return SshAsker(self, device)
 
     def words(self, device: Device) -> list[str]:
-        """ssh and its options; the destination comes last."""
+        """Return the ssh command line, with the destination last."""
         options = {
             "BatchMode": "yes",
             "ConnectTimeout": str(CONNECT_S),
@@ -94,13 +93,13 @@ class SshSession:
 
 
 class SshAsker:
-    """One device."""
+    """The SSH transport to one device."""
 
     def __init__(self, session: SshSession, device: Device) -> None:
         self._words = [*session.words(device), agent.remote_command(session.options.python)]
 
     def ask(self, do: str, *, payload: Path | None = None, timeout_s: float = 300, **request: Any) -> dict[str, Any]:
-        """Send a request and whatever it carries; the answer. Raises DeviceFailed."""
+        """Send a request with its payload and return the response. Raises DeviceFailed."""
         with tempfile.TemporaryFile() as said:
             ended, output = self._run(agent.message({"do": do, **request}), payload, said, timeout_s)
             said.seek(0)
@@ -114,8 +113,8 @@ class SshAsker:
         return answer
 
     def _run(self, message: bytes, payload: Path | None, said: BinaryIO, timeout_s: float) -> tuple[int, str]:
-        """Exit status and stdout. stderr goes to a file: nobody would read a pipe while the payload is written."""
-        with subprocess.Popen(  # noqa: S603 - ssh's own words
+        """Return ssh's exit status and stdout. stderr goes to a file: a pipe would go unread while the payload is written."""
+        with subprocess.Popen(  # noqa: S603 - our own arguments
             self._words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=said
         ) as process:
             timer = threading.Timer(timeout_s, process.kill)
@@ -123,7 +122,7 @@ class SshAsker:
             try:
                 if process.stdin is None or process.stdout is None:
                     raise DeviceFailed("ssh has no pipes")
-                with contextlib.suppress(BrokenPipeError):  # it ended early: its answer or complaint says why
+                with contextlib.suppress(BrokenPipeError):  # ssh exited early; its output has the reason
                     process.stdin.write(message)
                     if payload is not None:
                         with payload.open("rb") as file:
@@ -137,7 +136,7 @@ class SshAsker:
 
 
 def _explained(reason: str) -> str:
-    """ssh's last line, and what to do where it is not obvious."""
+    """Add a hint to ssh's last error line if the fix is not obvious."""
     if "Permission denied" in reason:
         return f"{reason.strip()} (mass-equip never asks for a password: copy a key there with ssh-copy-id, or name one with -i)"
     if "REMOTE HOST IDENTIFICATION" in reason or "Host key verification failed" in reason:

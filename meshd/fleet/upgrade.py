@@ -1,7 +1,7 @@
-"""`mass-equip upgrade`: the new version beside the old one everywhere, then one device after the other.
+"""`mass-equip upgrade`: install the new version beside the old one everywhere, then do a rolling restart.
 
-A device that does not come back with the new version goes back to the one it had, and is reported. The others go on: the check
-before each restart keeps the room covered whatever happened before it.
+A device that fails to come back is rolled back and reported. The upgrade continues, because the check before each restart keeps
+every layer covered.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshd.fleet.work import Fleet, Worker, tell
 
 
 class Upgrade:
-    """One run over a fleet."""
+    """One upgrade run."""
 
     def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
@@ -26,7 +26,7 @@ class Upgrade:
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
-        """Raises nothing for a device: its outcome says what happened."""
+        """Upgrade all devices, recording failures in their outcomes."""
         self.fleet.each(self._prepare)
         if self.wish.dry_run:
             return
@@ -74,7 +74,7 @@ class Upgrade:
         worker.doing(f"runs {version}")
 
     def _back(self, worker: Worker, before: str) -> str:
-        """Use the version before again; what the report says of it."""
+        """Roll back to the previous version and return a note for the report."""
         if not before:
             return ""
         with contextlib.suppress(DeviceFailed):

@@ -1,7 +1,7 @@
-"""The wheels that go to the devices: meshd's own, built from this checkout unless carried along, and what `--wheels DIR` holds.
+"""The wheels sent to devices: those in `--wheels DIR`, and meshd's own, built from this checkout unless supplied.
 
-The stamp names what is installed: two builds of the same sources are the same (a wheel's RECORD lists the hash of each file;
-the zip around it carries times). Raises LocalError.
+A stamp identifies an installation. It hashes the wheel's RECORD (the file hashes), not the zip with its timestamps, so builds of
+the same sources match. Raises LocalError.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 @dataclass(frozen=True, slots=True)
 class Cargo:
-    """``own`` is meshd's wheel; ``others`` were carried along, so that no device needs the network."""
+    """The wheels to upload. ``own`` is meshd's; ``others`` allow an offline install."""
 
     own: Path
     others: tuple[Path, ...] = ()
@@ -35,11 +35,11 @@ class Cargo:
         return self.own.name.split("-")[1]
 
     def for_arch(self, arch: str) -> tuple[Path, ...]:
-        """Without the wheels of other machines (torch alone is 200 MB)."""
+        """Return only the wheels for this architecture (torch alone is 200 MB)."""
         return (self.own, *(wheel for wheel in self.others if fits(wheel.name, arch)))
 
     def stamp(self, *, extra: str, system_site_packages: bool) -> str:
-        """Names an environment made of this."""
+        """Return the name of an environment built from these wheels."""
         record = hashlib.sha256(_about(self.own, "RECORD")).hexdigest()
         text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}"
         return f"{self.version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
@@ -50,7 +50,7 @@ class Cargo:
         return next((str(text) for text in named if text.replace("-", "_").startswith(package)), package)
 
     def pack(self, arch: str, place: Path, more: Sequence[Path] = ()) -> Path:
-        """A tar of them and of ``more`` in ``place``, made once for each kind of machine."""
+        """Return a tar of these wheels and ``more``, created in ``place`` once per kind of machine."""
         wheels = sorted({*self.for_arch(arch), *more})
         path = place / f"wheels-{hashlib.sha256(repr(wheels).encode()).hexdigest()[:12]}.tar"
         if not path.exists():
@@ -72,7 +72,7 @@ def fits(wheel: str, arch: str) -> bool:
 
 
 def find(folder: Path | None, place: Path) -> Cargo:
-    """What to carry: the newest meshd in ``folder``, else one built into ``place``."""
+    """Collect the wheels in ``folder``. If meshd's is not among them, build it into ``place``."""
     if folder is None:
         return Cargo(build(ROOT, place))
     found = sorted(folder.glob("*.whl"))
@@ -86,8 +86,10 @@ def find(folder: Path | None, place: Path) -> Cargo:
 
 
 def build(source: Path, place: Path) -> Path:
-    """A wheel of a checkout, built from a copy: setuptools would take up what a build that was killed, or one of another version,
-    has left in the checkout."""
+    """Build a wheel from a copy of the checkout.
+
+    In the checkout itself, setuptools would pick up leftovers from a killed build or another version.
+    """
     if not (source / "pyproject.toml").exists():
         raise LocalError(f"{source} is not a checkout of meshd; name a folder with its wheel: --wheels DIR")
     with tempfile.TemporaryDirectory(dir=place) as folder:
@@ -97,7 +99,7 @@ def build(source: Path, place: Path) -> Path:
             shutil.copy(source / name, copy)
         shutil.copytree(source / "meshd", copy / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
         pip = [sys.executable, "-m", "pip", "wheel", "--quiet", "--disable-pip-version-check", "--no-deps"]
-        ended = subprocess.run(  # noqa: S603 - our own words
+        ended = subprocess.run(  # noqa: S603 - our own arguments
             [*pip, "-w", str(place), str(copy)],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

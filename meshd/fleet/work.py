@@ -1,4 +1,4 @@
-"""What all commands share: the devices, who asks each, many at a time, and one failure that stops nobody else."""
+"""Shared by all fleet commands: parallel per-device workers with isolated failures, and polling helpers."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from meshd.fleet.outcome import Outcome, ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
 
 LOOK_EVERY_S: Final = 0.5
-UNDECIDED: Final = "yet"  # how the reason of an observer ends that waits for its election, or for a room with a model
+UNDECIDED: Final = "yet"  # suffix of an observer's reason while it waits for its election or for a model
 
 
 @dataclass(slots=True)
 class Worker:
-    """One device under work."""
+    """One device with its transport, outcome and progress display."""
 
     device: Device
     asker: Asker
@@ -57,17 +57,17 @@ class Fleet:
 
     @property
     def well(self) -> list[Worker]:
-        """Those that have not failed."""
+        """The workers that have not failed."""
         return [worker for worker in self.workers if not worker.outcome.error]
 
     def each(self, work: Callable[[Worker], None], workers: Iterable[Worker] | None = None) -> None:
-        """Do it on all that are well, `parallel` at a time; who fails is marked and left out from then on."""
+        """Run ``work`` on the healthy workers, `parallel` at a time. A failed worker is marked and skipped afterwards."""
         with ThreadPoolExecutor(self.parallel) as pool:
             list(pool.map(lambda worker: attempt(work, worker), self.well if workers is None else list(workers)))
 
 
 def attempt(work: Callable[[Worker], None], worker: Worker) -> None:
-    """Do it; a failure is the device's outcome."""
+    """Run ``work`` and record any failure in the device's outcome."""
     try:
         work(worker)
     except DeviceFailed as failed:
@@ -82,7 +82,7 @@ def attempt(work: Callable[[Worker], None], worker: Worker) -> None:
 
 
 def until(condition: Callable[[], Any], wait_s: float, lacking: Callable[[], str]) -> Any:
-    """Ask until it is so; its value. Raises DeviceFailed with what is lacking."""
+    """Poll until ``condition`` is truthy and return its value. Raises DeviceFailed with ``lacking()`` on timeout."""
     give_up = time.monotonic() + wait_s
     while not (value := condition()):
         if time.monotonic() >= give_up:
@@ -92,7 +92,7 @@ def until(condition: Callable[[], Any], wait_s: float, lacking: Callable[[], str
 
 
 def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> dict[str, Any]:
-    """Wait until the device's new daemon serves: another process, this version, its own node id. What it says of itself."""
+    """Wait until a new daemon process of this version serves, and return its ``look`` response."""
     seen: dict[str, Any] = {}
 
     def up() -> dict[str, Any] | None:
@@ -132,13 +132,13 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
 
 
 def has_place(status: dict[str, Any]) -> bool:
-    """It serves layers, or it is settled that it is an entry without any."""
+    """Return whether the node serves layers or has settled as an entry without any."""
     state, reason = status["state"], status["reason"] or ""
     return state == "ready" or (state == "observer" and not reason.endswith(UNDECIDED))
 
 
 def tell(worker: Worker, seen: dict[str, Any], facts: dict[str, Any]) -> None:
-    """What the report says of a device that answers."""
+    """Copy a responding device's status into its outcome."""
     status = seen["status"]
     worker.outcome.facts |= {
         "node_id": status["node_id"],

@@ -144,7 +144,7 @@ def test_the_way_back_is_stored_before_the_change(device: Path) -> None:
 
 
 def test_a_change_without_effect_is_said(device: Path) -> None:
-    with pytest.raises(Trouble, match="without effect"):
+    with pytest.raises(Trouble, match="had no effect"):
         preparing.do(a_step(device) | {"do": "true"})
 
 

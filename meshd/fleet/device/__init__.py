@@ -1,5 +1,5 @@
-"""The device's half: standard library only, one answer per question, everything safe to do twice.
+"""The device side of mass-equip: standard library only, one response per request, every operation idempotent.
 
-Where things are: `~/.meshd` holds what this package installs (environments, the boot script, the log, how to undo each
-preparation); the state folder of `meshd start` keeps its usual place and stays when the installation goes.
+`~/.meshd` holds the environments, boot script, log and undo scripts. The state folder of `meshd start` stays in its usual place
+and survives an uninstall.
 """

@@ -1,7 +1,7 @@
-"""The text of what starts meshd at boot: pure, so that it can be read in a test.
+"""Templates for the files that start meshd at boot. Pure, so tests can inspect them.
 
-With systemd a unit. Without it a script that restarts meshd when it dies (`run`), started by cron at boot or by Termux:Boot.
-Exit status 2 (wrong usage) is not retried: it would fail for ever.
+With systemd this is a unit. Otherwise cron or Termux:Boot starts `run`, a script that restarts meshd when it dies. Exit status 2
+(wrong usage) is not retried, because it would fail forever.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import shlex
 from pathlib import Path
 
 CRON_MARK = "# meshd"
-STOP_S = 45  # more than the daemon's own drain, less than a patient administrator
+STOP_S = 45  # longer than the daemon's drain, short enough to wait for
 
 
 def _unit_word(text: str) -> str:
-    """A word of ExecStart as systemd reads it: % is a specifier, $ a variable, quotes and backslashes are escapes."""
+    """Quote an ExecStart argument for systemd, escaping % (specifier), $ (variable), quotes and backslashes."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return f'"{escaped}"'
 
 
-# What a system unit may do besides computing and talking; a user's own systemd may not set most of it.
+# Sandboxing for system units; a user unit may not set most of it.
 _WALLS = """\
 CapabilityBoundingSet=
 ProtectSystem=strict
@@ -38,9 +38,10 @@ Environment=XDG_CACHE_HOME=/var/cache/meshd
 
 
 def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equip") -> str:
-    """The systemd unit. ``user``: who a system unit runs as; None makes it a unit of the user's own systemd.
+    """Return the systemd unit: a system unit running as ``user``, or a user unit if None.
 
-    The daemon says when it is up and feeds the watchdog: one that hangs is started anew, as one that dies is."""
+    The daemon notifies readiness and feeds the watchdog, so systemd restarts it after a hang or a crash.
+    """
     who = f"User={user}\n" if user else ""
     walls = f"{_WALLS}ReadWritePaths={_unit_word(str(state))}\n" if user else ""
     return f"""\
@@ -77,8 +78,10 @@ WantedBy={"multi-user.target" if user else "default.target"}
 
 
 def run_script(home: Path, meshd: Path, state: Path, *, look_s: float = 60) -> str:
-    """`run`: keeps meshd running until it is told to stop by SIGTERM; one of it at a time. Every ``look_s`` a long log is made
-    short: a daemon that never ends would fill the disk."""
+    """Return `run`, the single-instance supervisor script that keeps meshd running until SIGTERM.
+
+    Every ``look_s`` it rotates an oversized log, which would otherwise fill the disk.
+    """
     return f"""\
 #!/bin/sh
 # Written by mass-equip; overwritten by its next run. Keeps meshd running where there is no systemd.
@@ -116,11 +119,11 @@ def cron_table(before: str, home: Path) -> str:
 
 
 def without_cron_line(before: str) -> str:
-    """The user's crontab as it was before us."""
+    """Return the crontab without meshd's line."""
     kept = [line for line in before.splitlines() if not line.endswith(CRON_MARK)]
     return "".join(f"{line}\n" for line in kept)
 
 
 def termux_script(home: Path) -> str:
-    """What Termux:Boot runs once the phone is up."""
+    """Return the Termux:Boot script."""
     return f"#!/data/data/com.termux/files/usr/bin/sh\nsetsid {shlex.quote(str(home / 'run'))} >/dev/null 2>&1 &\n"

@@ -1,7 +1,7 @@
-"""meshd's own Python environment: built beside the one in use, then switched to by one rename.
+"""meshd's virtual environments: built beside the active one, then activated by one rename.
 
-An environment is named by what is in it (its stamp), so the same wheel is never installed twice, and the one before stays for
-a way back. It is built in its final place, because scripts in it name that place; `complete` is written last.
+An environment is named by its contents (its stamp), so no wheel is installed twice. The previous one is kept for rollback. Each
+is built in its final location, because its scripts embed that path. `COMPLETE` is written last.
 """
 
 from __future__ import annotations
@@ -35,16 +35,17 @@ def current() -> str:
 
 
 def described(stamp: str) -> dict[str, Any] | None:
-    """What a complete environment says of itself: version, engine (whether it has one), extra (which), warning."""
+    """Return a complete environment's metadata: version, engine (whether it has one), extra (which), warning."""
     text = places.read(places.environments() / stamp / COMPLETE)
     return dict(json.loads(text)) if stamp and text else None
 
 
 def build(request: dict[str, Any], wheels: BinaryIO) -> dict[str, Any]:
-    """Install what ``wheels`` (a tar) and the network hold. Without its engine it is an entry, and ``warning`` says why: the
-    next request tries again.
+    """Build an environment from ``wheels`` (a tar) and the network.
 
-    One at a time: a build goes on when whoever asked for it is gone, and who asks again waits for it and finds it done."""
+    If the engine fails to install, the node is entry-only, ``warning`` gives the reason and the next request retries. Builds hold
+    a lock and outlive their caller, so a repeated request waits and reuses the result.
+    """
     places.home().mkdir(mode=0o700, parents=True, exist_ok=True)
     with (places.home() / "building").open("w", encoding="ascii") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -63,9 +64,9 @@ def _built(request: dict[str, Any], wheels: BinaryIO) -> dict[str, Any]:
     carried = place / "wheels"
     shutil.rmtree(carried, ignore_errors=True)
     with tarfile.open(fileobj=wheels, mode="r|") as tar:
-        # Debian 12's 3.11.2 has neither the filters nor an argument for them; what is sent is the administrator's own.
+        # Debian 12's Python 3.11.2 has no extraction filters or argument for them. The tar comes from the administrator.
         tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _path: member)
-        tar.extractall(carried)  # noqa: S202 - filtered where that is known
+        tar.extractall(carried)  # noqa: S202 - filtered where supported
     warning = ""
     if request["extra"]:
         warning = _with_engine(place, carried, request)
@@ -89,12 +90,12 @@ def _make_venv(place: Path, request: dict[str, Any]) -> None:
     if request["system_site_packages"]:
         venv.append("--system-site-packages")
         if run([sys.executable, "-c", "import pip"]).code == 0:
-            venv.append("--without-pip")  # the system's is seen from inside, and this saves a minute on a Pi
+            venv.append("--without-pip")  # the system pip is visible; saves a minute on a Pi
     must([*venv, place], "no Python environment can be made", timeout_s=600)
 
 
 def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
-    """Install the engine too; why not, if it cannot be."""
+    """Install meshd with its engine. Return the error, or ""."""
     extra = request["extra"]
     try:
         _pip(place, carried, request, [f"{request['wheel']}[{extra}]", *request.get("beside", ())])
@@ -109,7 +110,7 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
 
 
 def _pip(place: Path, carried: Path, request: dict[str, Any], what: list[str]) -> None:
-    """``what`` names files of the carried wheels."""
+    """Install the uploaded wheels named in ``what``."""
     sources = ["--find-links", str(carried)]
     if request["offline"]:
         sources.append("--no-index")
@@ -126,24 +127,24 @@ def _pip(place: Path, carried: Path, request: dict[str, Any], what: list[str]) -
     ]
     names = [str(carried / name) for name in what]
     must([*pip, *sources, *names], f"pip install {what[0]}", timeout_s=INSTALL_S)
-    if not (place / "bin/meshd").exists():  # a meshd among the system's packages contented pip, and is not this one
+    if not (place / "bin/meshd").exists():  # pip was satisfied by a different, system-wide meshd
         only_ours = ["--ignore-installed", "--no-deps", str(carried / request["wheel"])]
         must([*pip, *sources, *only_ours], f"pip install {what[0]}", timeout_s=INSTALL_S)
 
 
 def compile_wheel(request: dict[str, Any]) -> dict[str, Any]:
-    """Compile ``requirement`` for this processor with the CMake settings ``recipe``; the wheel's name and bytes."""
+    """Compile ``requirement`` for this CPU with the CMake settings ``recipe``. Return the wheel's name and bytes."""
     if not shutil.which(os.environ.get("CXX", "c++")):
         raise Trouble("no C++ compiler; install one there (Debian: build-essential), or bring a wheel with --wheels")
     places.home().mkdir(mode=0o700, parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=places.home()) as folder:  # /tmp is often a small board's memory
+    with tempfile.TemporaryDirectory(dir=places.home()) as folder:  # /tmp is often in RAM on small boards
         place = Path(folder)
         (place / "recipe.cmake").write_text(request["recipe"], encoding="utf-8")
         _make_venv(place / "venv", {"system_site_packages": True})
         jobs = max(1, min(os.cpu_count() or 1, request["ram_mb"] // 1024))  # a compiler takes up to 1 GB
         settings = [f"CMAKE_ARGS=-C '{place}/recipe.cmake'", f"CMAKE_BUILD_PARALLEL_LEVEL={jobs}", f"TMPDIR={place}"]
         pip = [f"{place}/venv/bin/python", "-m", "pip", "wheel", "--quiet", "--disable-pip-version-check", "--no-deps"]
-        # pip's cache knows neither the recipe nor the processor, and a ready wheel has neither.
+        # Cached and prebuilt wheels ignore both the recipe and the CPU.
         fresh = ["--no-cache-dir", "--no-binary", "llama-cpp-python", "-w", folder, request["requirement"]]
         must(["env", *settings, *pip, *fresh], "pip wheel", timeout_s=COMPILE_S)
         (wheel,) = place.glob("*.whl")
@@ -151,8 +152,10 @@ def compile_wheel(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def switch(stamp: str) -> str:
-    """Use this environment from the next start on; the stamp of the one before. Older ones go, but for the one that a daemon runs
-    in: it would find no Python for its next worker."""
+    """Activate an environment for the next start and return the previous stamp.
+
+    Older environments are deleted, except that of a running daemon, which needs it to spawn workers.
+    """
     before = current()
     link = places.environment()
     fresh = link.with_name(".env.new")

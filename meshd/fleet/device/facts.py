@@ -1,4 +1,4 @@
-"""What this device is, has and holds, without changing anything."""
+"""Read-only facts about this device and its installation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SIOCGIFHWADDR = 0x8927
 
 
 def facts() -> dict[str, Any]:
-    """One document; see the keys."""
+    """Return all facts as one document."""
     stamp = environments.current()
     return {
         "arch": platform.machine(),
@@ -54,12 +54,12 @@ def facts() -> dict[str, Any]:
 
 
 def key_lines(text: str) -> list[str]:
-    """The keys in a mesh key file, the one that sends first."""
+    """Return the keys in a mesh key file, the sending key first."""
     return [line for _, line in user_text.entries(text)]
 
 
 def key_hash(text: str) -> str:
-    """Compares rings without telling them; "" for none."""
+    """Hash a key ring for comparison without revealing it; "" for none."""
     return _hash("\n".join(key_lines(text)))
 
 
@@ -68,24 +68,26 @@ def _hash(text: str) -> str:
 
 
 def _kind() -> str:
-    """Equal on devices that can run each other's compiled code. Where the processor cannot be read, each is its own kind."""
+    """Return a hash shared by binary-compatible devices. If the CPU features are unreadable, it is unique to the host."""
     lines = places.read(Path("/proc/cpuinfo")).splitlines()
     features = sorted({line for line in lines if line.startswith(("flags", "Features", "isa"))})
     return _hash(repr((platform.system(), platform.libc_ver(), features or socket.gethostname())))
 
 
 def _macs() -> list[str]:
-    """What the makers of this machine's interfaces wrote into them. An address that a program chose (a bridge's, a randomised one
-    of Wi-Fi) says nothing of the machine, and may be on its disk."""
+    """Return the factory MAC addresses.
+
+    Software-assigned ones (bridges, randomised Wi-Fi) do not identify the machine and may be stored on disk.
+    """
     found: set[bytes] = set()
-    with contextlib.suppress(OSError):  # Android tells nobody
+    with contextlib.suppress(OSError):  # Android denies access
         for _, name in socket.if_nameindex():
             found |= _hardware_address(name)
     return sorted(mac.hex(":") for mac in found if any(mac) and not mac[0] & 0b11)
 
 
 def _hardware_address(interface: str) -> set[bytes]:
-    """Of one interface, if it has any and this system is Linux."""
+    """Return an interface's MAC address, if any. Linux only."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
         return {fcntl.ioctl(asked, _SIOCGIFHWADDR, struct.pack("256s", interface.encode()[:15]))[18:24]}
     return set()

@@ -1,7 +1,7 @@
-"""Which question is answered by what: reads one request from stdin, prints one answer as the last line of stdout.
+"""The agent's dispatcher: reads one request from stdin and prints the response as the last line of stdout.
 
-A request is a JSON line ``{"do": NAME, ...}``, after it whatever bytes the question carries (a tar of wheels). An answer is
-``meshd-answer:`` and JSON; the mark tells it from what a login shell prints. A Trouble is ``{"trouble": message}``.
+A request is a JSON line ``{"do": NAME, ...}`` followed by any payload (a tar of wheels). A response is JSON prefixed with
+``meshd-answer:``, to distinguish it from login shell output. A Trouble becomes ``{"trouble": message}``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Request = dict[str, Any]
 
 
 def main() -> None:
-    """Answer what stands on stdin."""
+    """Handle the request on stdin."""
     stdin = sys.stdin.buffer
     request = json.loads(stdin.readline())
     try:
@@ -56,7 +56,7 @@ def _switch(request: Request) -> dict[str, Any]:
 
 
 def _set_key(request: Request) -> dict[str, Any]:
-    if not request["name"]:  # a rotation waits until the running daemon has taken it up
+    if not request["name"]:  # a rotation waits for the running daemon to reload the key
         places.write_whole(places.untold(), "")
     head = "# The mesh key: whoever has this file is a member of the room. The first key sends, all are accepted.\n"
     places.write_whole(places.state() / "mesh.key", head + "".join(f"{line}\n" for line in request["lines"]))
@@ -68,7 +68,7 @@ def _get_key(_request: Request) -> dict[str, Any]:
 
 
 def _new_key(_request: Request) -> dict[str, Any]:
-    """A fresh key, made by the meshd of this device and kept nowhere on it."""
+    """Generate a mesh key with this device's meshd, without keeping it here."""
     with tempfile.TemporaryDirectory(dir=places.home()) as folder:
         path = Path(folder) / "mesh.key"
         must([places.meshd(), "key", "new", "--mesh-key", path], "meshd key new")
@@ -76,13 +76,13 @@ def _new_key(_request: Request) -> dict[str, Any]:
 
 
 def _mesh_ids() -> list[str]:
-    """The public names of this device's keys, as its daemon shows them once it has taken them up."""
+    """Return the public ids of this device's keys, as the daemon reports them once loaded."""
     shown = must([places.meshd(), "key", "show", "--json"], "meshd key show")
     return [key["mesh_id"] for key in json.loads(shown)["keys"]]
 
 
 def _set_config(request: Request) -> dict[str, Any]:
-    """Only settings that this device's meshd accepts replace those in force."""
+    """Replace meshd.toml if this device's meshd accepts the new settings."""
     path = places.state() / "meshd.toml"
     trial = path.with_name("meshd.toml.new")
     places.write_whole(trial, request["text"])
@@ -102,10 +102,10 @@ def _set_blocked(request: Request) -> dict[str, Any]:
 
 
 def _elect(request: Request) -> dict[str, Any]:
-    """Where this device would help most, asked of the live room; remembered as what it held last, so that it starts there."""
+    """Ask the live room for this device's best range. The caller stores it as the last range, so the node starts there."""
     options = ["--capacity-mb", str(request["capacity_mb"])] if request["capacity_mb"] is not None else []
     asked = run([places.meshd(), "elect", "--seed", request["seed"], "--json", *options])
-    if asked.code not in (0, 3):  # 3: every range has its target, and this is the one it would strengthen
+    if asked.code not in (0, 3):  # 3: every range has its target; the result is an extra replica
         raise Trouble(asked.last_line)
     return {"layers": json.loads(next(line for line in asked.text.splitlines() if line.startswith("{")))["layers"]}
 
@@ -132,7 +132,7 @@ def _install_service(_request: Request) -> dict[str, Any]:
 
 
 def _drain(request: Request) -> dict[str, Any]:
-    """Running work is handed over or finished; what is not is said and stays the caller's decision."""
+    """Drain the node and report any work still running, for the caller to decide on."""
     patience_s = float(request["patience_s"])
     words = ["drain", "--url", room.url(), "--timeout", str(patience_s)]
     done = run([places.meshd(), *words], timeout_s=patience_s + 30)
@@ -154,10 +154,10 @@ def _start(_request: Request) -> dict[str, Any]:
 
 
 def _remove(request: Request) -> dict[str, Any]:
-    """Everything that mass-equip brought; with ``purge`` the state folder too (identity, models)."""
+    """Remove everything mass-equip installed; with ``purge`` also the state folder (identity, models)."""
     service.stop()
     service.uninstall()
-    for name in ("mesh.key", "meshd.toml"):  # a device that left must not keep the room's key, whatever comes next
+    for name in ("mesh.key", "meshd.toml"):  # delete the room's key even if a later step fails
         (places.state() / name).unlink(missing_ok=True)
     undone = preparing.undo_all()
     shutil.rmtree(places.home(), ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Where everything is on this device, and how a file gets there whole or not at all."""
+"""Paths on the device, file reads and atomic writes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from meshd.fleet.device.shell import Trouble
 
 
 def home() -> Path:
-    """What mass-equip installs; nothing of it is needed to keep the node's identity."""
+    """The installation folder. The node's identity does not depend on it."""
     return Path.home() / ".meshd"
 
 
 def state() -> Path:
-    """The state folder of `meshd start`: the same place that it finds by itself (platformdirs' user_data_dir)."""
+    """The default state folder of `meshd start` (platformdirs' user_data_dir)."""
     if sys.platform == "darwin":
         return Path.home() / "Library/Application Support/meshd"
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "meshd"
@@ -30,7 +30,7 @@ def environment() -> Path:
 
 
 def environments() -> Path:
-    """Every environment that was built and may be switched to."""
+    """The folder of all built environments."""
     return home() / "envs"
 
 
@@ -40,27 +40,27 @@ def meshd() -> Path:
 
 
 def undo() -> Path:
-    """One script for each preparation, written before the preparation is done."""
+    """The folder of undo scripts, each written before its preparation runs."""
     return home() / "undo"
 
 
 def untold() -> Path:
-    """There while something was changed that the daemon learns at its next start only, whoever was to restart it."""
+    """A marker file that exists while a change awaits a daemon restart, across runs."""
     return home() / "untold"
 
 
 def log() -> Path:
-    """What the daemon says where no systemd keeps it."""
+    """The daemon's log file on systems without systemd."""
     return home() / "log"
 
 
 def is_termux() -> bool:
-    """An Android phone."""
+    """Return whether this is Termux on Android."""
     return "com.termux" in os.environ.get("PREFIX", "")
 
 
 def write_whole(path: Path, text: str, mode: int = 0o600) -> None:
-    """Replace a file, whole or not at all; its folder is made (0700). Raises Trouble."""
+    """Replace a file atomically, creating its folder (0700). Raises Trouble."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
@@ -82,8 +82,10 @@ def read(path: Path) -> str:
 
 
 def read_edited(path: Path) -> str:
-    """The text of a file that people may have edited, "" when there is none. A damaged one is read as far as it goes: it differs
-    from what it should be, and so it is replaced."""
+    """Read a user-editable file; "" if absent.
+
+    A damaged file is read leniently. It then differs from the expected text and gets replaced.
+    """
     with contextlib.suppress(OSError, user_text.Unreadable):
         return user_text.read(path)
     return read(path)

@@ -1,7 +1,7 @@
-"""Does what a device needs beside meshd, and undoes it: each preparation is a check, a change and its undoing, in POSIX sh.
+"""Runs system preparations on the device. Each is a check, a change and an undo script in POSIX sh.
 
-A check exits 0 (as it should be), 10 (to be changed) or 20 (cannot be changed by us; what it prints says what to do). The undo
-script is stored before the change is made, so a power cut in between leaves nothing that `remove` does not know.
+A check exits 0 (fine), 10 (change needed) or 20 (manual fix needed; it prints instructions). The undo script is stored before the
+change, so `remove` can revert it even after a power cut.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _PATH = "PATH=$PATH:/usr/sbin:/sbin\n"
 
 
 def check(preparations: list[dict[str, Any]]) -> list[dict[str, str]]:
-    """For each: ``state`` fine, todo or warn, and what there is to say."""
+    """Run each check and return its ``state`` (fine, todo or warn) and message."""
     answers = []
     for preparation in preparations:
         done = run(["sh", "-c", _PATH + preparation["check"]], privileged=True)
@@ -33,7 +33,7 @@ def check(preparations: list[dict[str, Any]]) -> list[dict[str, str]]:
 
 
 def do(preparation: dict[str, Any]) -> None:
-    """Make the change; afterwards the check must say fine. Raises Trouble."""
+    """Apply the change and verify it with the check. Raises Trouble."""
     name = preparation["name"]
     script = places.undo() / name
     if preparation["undo"] and not script.exists():
@@ -42,11 +42,11 @@ def do(preparation: dict[str, Any]) -> None:
     if done.code:
         raise Trouble(f"{preparation['change']}: {done.last_line}")
     if run(["sh", "-c", _PATH + preparation["check"]], privileged=True).code == TO_DO:
-        raise Trouble(f"{preparation['change']}: done, and without effect")
+        raise Trouble(f"{preparation['change']}: applied, but had no effect")
 
 
 def undo_all() -> list[str]:
-    """Take everything back, the last first; the names. A step that fails keeps its script and raises Trouble."""
+    """Undo all preparations, newest first, and return their names. A failing step keeps its script and raises Trouble."""
     undone = []
     scripts = sorted(places.undo().glob("*"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for script in scripts:

@@ -1,4 +1,4 @@
-"""Asks the daemon of this device over loopback."""
+"""Queries this device's daemon over loopback."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ HTTP_PORT = 8090
 
 
 def look() -> dict[str, Any]:
-    """pid, status, self, peers and hive; a daemon that does not answer has the reason under ``silent``."""
+    """Return pid, status, self, peers and hive. If the daemon does not respond, ``silent`` has the reason."""
     pid = service.running()
     answer: dict[str, Any] = {"pid": pid, "silent": "", "last_words": ""}
     if pid is None:
@@ -30,7 +30,7 @@ def look() -> dict[str, Any]:
 
 
 def url() -> str:
-    """Where this device's own requests go. Raises OSError for a file that is no TOML."""
+    """Return the local daemon's URL. Raises OSError if meshd.toml is invalid."""
     try:
         settings = user_text.parse_toml(places.read_edited(places.state() / "meshd.toml"))
     except user_text.Unreadable as error:
@@ -40,8 +40,10 @@ def url() -> str:
 
 
 def _url_of(given: str) -> str:
-    """Of a setting as the daemon reads it: HOST:PORT, HOST, PORT, [SIX]:PORT, SIX. A daemon that listens on every address of a
-    kind is asked on loopback of that kind: a listener on [::] takes no IPv4."""
+    """Convert an ``http`` setting (HOST:PORT, HOST, PORT, [IPV6]:PORT, IPV6) to a URL.
+
+    A wildcard becomes the loopback address of the same family, because a listener on [::] accepts no IPv4.
+    """
     host, port = given, ""
     if given.startswith("["):
         host, _, port = given[1:].partition("]")
@@ -54,14 +56,14 @@ def _url_of(given: str) -> str:
 
 
 def ask(path: str) -> Any:
-    """A document. Raises OSError (urllib's errors are)."""
+    """Fetch a JSON document. Raises OSError, which includes urllib's errors."""
     where = url() + path
     try:
         return _fetch(where, "")
     except urllib.error.HTTPError as refused:
         if refused.code != 401:
             raise
-    key = run([places.meshd(), "key", "show", "--api"]).text.strip()  # an --api-key-file: loopback needs a key too
+    key = run([places.meshd(), "key", "show", "--api"]).text.strip()  # with --api-key-file, loopback needs a key too
     return _fetch(where, key)
 
 

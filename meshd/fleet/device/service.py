@@ -1,7 +1,7 @@
-"""The boot service on this device: which kind, installed or not, started and stopped *for sure*.
+"""The device's boot service: detect, install, start and reliably stop it.
 
-The kernel's lock on the state folder tells whether a daemon lives there: it goes with the process, however that ended. A daemon
-that somebody started by hand holds it too and is stopped the same way, because two cannot share the folder.
+The state folder's flock shows whether a daemon runs; the kernel releases it however the process exits. A manually started daemon
+also holds it and is stopped the same way, because two cannot share the folder.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SYSTEM_UNIT = Path("/etc/systemd/system/meshd.service")
 
 
 def kind() -> str:
-    """``systemd``, ``systemd --user``, ``termux``, ``cron`` or ``none`` (nothing here starts a program at boot)."""
+    """Return the service kind: ``systemd``, ``systemd --user``, ``termux``, ``cron`` or ``none`` (no way to start at boot)."""
     if places.is_termux():
         return "termux"
     if Path("/run/systemd/system").is_dir():
@@ -44,7 +44,7 @@ def _termux_script() -> Path:
 
 
 def _wanted(service: str) -> dict[Path, str]:
-    """The files of a kind and what they must hold."""
+    """Return the expected files and contents for a service kind."""
     script = boot_files.run_script(places.home(), places.meshd(), places.state())
     if service == "systemd":
         return {SYSTEM_UNIT: boot_files.unit(places.meshd(), places.state(), user=getpass.getuser())}
@@ -58,11 +58,11 @@ def _wanted(service: str) -> dict[Path, str]:
 
 def _cron_now() -> str:
     table = run(["crontab", "-l"])
-    return table.text if table.code == 0 else ""  # no crontab yet is an error to crontab
+    return table.text if table.code == 0 else ""  # crontab -l fails if there is no crontab yet
 
 
 def is_installed() -> bool:
-    """Everything as it should be, so that a second run changes nothing."""
+    """Return whether the service is up to date, so that `install` would change nothing."""
     service = kind()
     if any(places.read(path) != text for path, text in _wanted(service).items()):
         return False
@@ -74,7 +74,7 @@ def is_installed() -> bool:
 
 
 def install() -> None:
-    """Write and enable; does not start."""
+    """Write and enable the service without starting it."""
     service = kind()
     for path, text in _wanted(service).items():
         if path == SYSTEM_UNIT:
@@ -149,12 +149,12 @@ def running() -> int | None:
         with (places.state() / "lock").open("rb") as file:
             pid = int(file.read(20).decode("ascii", "replace").strip() or 0)
             if pid <= 0 or not _alive(pid):
-                return None  # asked before the lock, which a starting daemon would find taken for a moment
+                return None  # check the pid first: probing the lock could make a starting daemon find it taken
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return pid
-            return None  # the pid is another program's now
+            return None  # the pid was reused
     except (OSError, ValueError):
         return None
 
@@ -170,18 +170,18 @@ def _alive(pid: int) -> bool:
 
 
 def stop() -> None:
-    """The daemon and whatever restarts it are gone when this returns. Raises Trouble."""
+    """Stop the daemon and its supervisor, and wait for both to exit. Raises Trouble."""
     service = kind()
     if service == "systemd" and SYSTEM_UNIT.exists():
         run(["systemctl", "stop", "meshd"], timeout_s=boot_files.STOP_S + 15, privileged=True)
     elif service == "systemd --user" and _user_unit().exists():
         run(["systemctl", "--user", "stop", "meshd"], timeout_s=boot_files.STOP_S + 15)
-    _end(_supervisor)  # first: it passes SIGTERM on, and would restart a daemon that ended without it
+    _end(_supervisor)  # first: it forwards SIGTERM, and would restart a daemon stopped directly
     _end(running)
 
 
 def _end(find: Callable[[], int | None]) -> None:
-    """Ask, wait, then kill. Raises Trouble."""
+    """Send SIGTERM, wait, then send SIGKILL. Raises Trouble."""
     for number, patience_s in ((signal.SIGTERM, boot_files.STOP_S), (signal.SIGKILL, 10)):
         if (pid := find()) is None:
             return
@@ -212,7 +212,7 @@ def _signal(pid: int, number: signal.Signals) -> None:
 
 
 def start() -> None:
-    """Start it the way that a boot does."""
+    """Start the daemon the same way as at boot."""
     service = kind()
     if service == "systemd":
         must(["systemctl", "restart", "meshd"], "systemctl restart meshd", privileged=True)
@@ -229,7 +229,7 @@ def start() -> None:
 
 
 def last_words() -> str:
-    """The end of the log: why it does not come up."""
+    """Return the log tail, to explain a failed start."""
     service = kind()
     if service.startswith("systemd"):
         user = ["--user"] if service.endswith("--user") else []

@@ -1,7 +1,6 @@
-"""Running programs on the device, and as whom.
+"""Runs commands on the device as root, through `sudo -n` or as the login user.
 
-Never asks for a password: root, `sudo -n`, or the login user alone. Everything has a time limit. Raises Trouble, whose message
-is shown to the administrator as it is.
+Never prompts for a password. Every command has a timeout. Raises Trouble, whose message the administrator sees verbatim.
 """
 
 from __future__ import annotations
@@ -16,12 +15,12 @@ from pathlib import Path
 
 
 class Trouble(Exception):
-    """Something could not be done on this device; the message names it and, where there is one, the cure."""
+    """An operation failed on this device. The message names it and any known fix."""
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """A program that ended. ``text``: stdout and stderr together."""
+    """A finished command. ``text``: stdout and stderr combined."""
 
     code: int
     text: str
@@ -33,14 +32,14 @@ class Done:
 
 
 def run(argv: Sequence[str | Path], *, timeout_s: float = 60.0, text: str = "", privileged: bool = False) -> Done:
-    """Run to the end. A program that is missing or takes too long is a Done with status 127 or 124."""
+    """Run a command to completion. The status is 127 if it is missing and 124 on timeout."""
     words = [str(word) for word in argv]
     if privileged and privilege() == "sudo":
         words = ["sudo", "-n", *words]
     # XDG_RUNTIME_DIR: `systemctl --user` over SSH finds its bus there, and not every sshd sets it.
     environment = {"XDG_RUNTIME_DIR": f"/run/user/{os.getuid()}", **os.environ, "LC_ALL": "C"}
     try:
-        ended = subprocess.run(  # noqa: S603 - the words are ours, no shell reads them
+        ended = subprocess.run(  # noqa: S603 - our own arguments, no shell
             words,
             input=text,
             stdout=subprocess.PIPE,
@@ -54,12 +53,12 @@ def run(argv: Sequence[str | Path], *, timeout_s: float = 60.0, text: str = "", 
     except FileNotFoundError:
         return Done(127, f"{words[0]}: not found")
     except subprocess.TimeoutExpired:
-        return Done(124, f"{words[0]}: no end within {timeout_s:g} s")
+        return Done(124, f"{words[0]}: timed out after {timeout_s:g} s")
     return Done(ended.returncode, ended.stdout)
 
 
 def must(argv: Sequence[str | Path], what: str, *, timeout_s: float = 60.0, privileged: bool = False) -> str:
-    """Run; its output. Raises Trouble naming ``what`` and the last line it said."""
+    """Run a command and return its output. Raises Trouble with ``what`` and the last output line."""
     done = run(argv, timeout_s=timeout_s, privileged=privileged)
     if done.code:
         raise Trouble(f"{what}: {done.last_line}")
