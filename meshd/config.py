@@ -1,10 +1,10 @@
-"""What `meshd start` can be told: one table, read from flags, environment, file and defaults, in that order.
+"""The configuration of `meshd start`, read from flags, environment, file and defaults, in that order of precedence.
 
-A field of `Config` is a flag (``--kv-reserve``), a key of ``meshd.toml`` (``kv_reserve``) and a variable
-(``MESHD_KV_RESERVE``); its metadata carries the parser and the help text, so none of the four can drift from the others.
-Wrong values and unknown keys raise UsageError naming where they came from (exit 2).
+Each field of `Config` is a flag (``--kv-reserve``), a key of ``meshd.toml`` (``kv_reserve``) and a variable
+(``MESHD_KV_RESERVE``). Its metadata holds the parser and help text, so they cannot drift apart. Invalid values and unknown keys
+raise UsageError naming their source (exit 2).
 
-argparse, not typer: this module is in the daemon, which stays small (typer and rich cost 20 MB and 0.2 s).
+Uses argparse to keep the daemon small: typer and rich cost 20 MB and 0.2 s.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from meshd.errors import LocalError, UsageError
 from meshd.models.names import without_host
 from meshd.vocabulary import Endpoint, LayerRange, is_model_name, is_node_name
 
-_ALIASES: Final = {  # what other programs call a value of ours
+_ALIASES: Final = {  # other programs' names for our values
     "bfloat16": "bf16",
     "float16": "fp16",
     "half": "fp16",
@@ -36,7 +36,7 @@ _ALIASES: Final = {  # what other programs call a value of ours
     "f32": "fp32",
     "warn": "warning",
 }
-_OTHER_NAMES: Final = {  # what other servers call a setting of ours
+_OTHER_NAMES: Final = {  # other servers' names for our settings
     "port": "http",
     "host": "http",
     "bind": "http",
@@ -70,7 +70,7 @@ def _endpoint(default_port: int) -> Callable[[str], Endpoint]:
 
 
 def _listened(default_port: int) -> Callable[[str], Endpoint]:
-    """An address to listen on. A port alone stands for it on the default host, which `settled` knows."""
+    """Return a parser for a listen address. For a bare port, `settled` fills in the default host."""
 
     def parse(text: str) -> Endpoint:
         port = text.strip().removeprefix(":")
@@ -82,7 +82,7 @@ def _listened(default_port: int) -> Callable[[str], Endpoint]:
 
 
 def _named(endpoint: Endpoint) -> Endpoint:
-    """A host that can be asked for: an empty or endless part of a name is no error of the resolver but one of its own kind."""
+    """Reject names that IDNA cannot encode; the resolver would raise UnicodeError, not OSError."""
     try:
         endpoint.host.encode("idna")
     except UnicodeError:
@@ -91,15 +91,17 @@ def _named(endpoint: Endpoint) -> Endpoint:
 
 
 def _advertised(text: str) -> Endpoint:
-    """Told to peers as it is: an address that stands for all of a device is to each of them its own."""
+    """Parse an advertised address. Reject wildcards: peers receive it verbatim and would dial themselves."""
     endpoint = _endpoint(0)(text)
     if endpoint.is_any:
-        raise ValueError(f"{text!r} is no address that a peer can reach; give the one of an interface, or leave it out")
+        raise ValueError(
+            f"{text!r} is not an address that a peer can reach; give that of an interface, or leave it out"
+        )
     return endpoint
 
 
 def _join_list(text: str) -> tuple[Endpoint, ...]:
-    """Mesh addresses. A URL or the HTTP port is what people paste by mistake: say which port is meant."""
+    """Parse mesh addresses. Users often paste a URL or the HTTP port, so the error names the right port."""
     found = []
     for part in filter(None, (p.strip() for p in text.split(","))):
         if "://" in part:
@@ -114,14 +116,14 @@ def _join_list(text: str) -> tuple[Endpoint, ...]:
 
 
 def layer_range(text: str) -> LayerRange | None:
-    """A range as people and documents spell it; None for ``auto``. Raises ValueError."""
+    """Parse a layer range; None for ``auto``. Raises ValueError."""
     if text.strip().lower() == "auto":
         return None
     return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))  # as routes and JSON documents spell it
 
 
 def _model(text: str) -> str:
-    # The hash model's options (layer_mb and so on) are not part of its name; its own parser judges them.
+    # The hash model's options (layer_mb and so on) are not part of its name; its own parser validates them.
     if text.startswith("hash:"):
         return text
     text = without_host(text)
@@ -211,13 +213,13 @@ def _key_file(text: str) -> Path:
 
 
 def is_there(path: Path, flag: str) -> bool:
-    """There is such a file. Raises LocalError naming the flag where this user may not even look."""
+    """Return whether the file exists. Raises LocalError naming the flag if it is inaccessible."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
         return False
     except OSError as error:
-        raise LocalError(f"{flag}: {path} cannot be looked at: {error.strerror or error}") from None
+        raise LocalError(f"{flag}: {path} cannot be accessed: {error.strerror or error}") from None
     return True
 
 
@@ -226,12 +228,12 @@ def _option(parse: Callable[[str], Any], default: Any, metavar: str, text: str) 
 
 
 def default_state_dir() -> Path:
-    """Where state belongs on this platform."""
+    """Return the platform's default state folder."""
     return Path(platformdirs.user_data_dir("meshd", appauthor=False))
 
 
 def default_name() -> str:
-    """The host's name with what a node name may not hold replaced."""
+    """Return the host name, replacing characters that are invalid in a node name."""
     raw = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in socket.gethostname())
     return raw[:64] or "node"
 
@@ -271,7 +273,7 @@ class Config:
         _advertised,
         None,
         "HOST[:PORT]",
-        "HTTP address that others are told, behind a port mapping (default: as --http)",
+        "HTTP address to advertise, behind a port mapping (default: as --http)",
     )
     join: tuple[Endpoint, ...] = _option(_join_list, (), "HOST:PORT[,...]", "mesh addresses of nodes to join")
     next: tuple[Endpoint, ...] = _option(
@@ -306,9 +308,9 @@ class Config:
         _bool, True, "", "the same answer bit for bit: alone, beside others, after a recovery"
     )
     exact: bool = _option(_bool, True, "", "the same as --deterministic")
-    fast: bool = _option(_bool, False, "", "the quickest arithmetic instead; last bits may depend on company")
+    fast: bool = _option(_bool, False, "", "the quickest arithmetic instead; last bits may depend on the batch")
     context: int | None = _option(_whole(16), None, "N", "longest prompt + answer in tokens (default: the model's)")
-    max_sessions: int = _option(_whole(1, 65536), 64, "N", "answers in work at once")
+    max_sessions: int = _option(_whole(1, 65536), 64, "N", "maximum concurrent answers")
     max_queue: int = _option(
         _whole(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
     )
@@ -366,14 +368,16 @@ def flag_of(key: str) -> str:
 
 
 def _did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str) -> str:
-    """As `user_text.did_you_mean`; what another server calls a setting of ours is known too."""
+    """Like `user_text.did_you_mean`, but also recognises other servers' setting names."""
     name = given.lstrip("-\u2013\u2014").replace("-", "_").lower()
     return user_text.did_you_mean(_OTHER_NAMES.get(name, name), known, show=show)
 
 
 def _flags(argv: Sequence[str]) -> list[str]:
-    """The words of a command line with its flags as argparse knows them: ``--Capacity_MB`` is ``--capacity-mb``, ``—mdns=false``
-    is ``--no-mdns``. Raises UsageError for an unknown flag, with the nearest one."""
+    """Normalise flags for argparse: ``--Capacity_MB`` to ``--capacity-mb``, ``—mdns=false`` to ``--no-mdns``.
+
+    Raises UsageError for an unknown flag, suggesting the closest one.
+    """
     known = {*_FIELDS, *(f"no_{name}" for name in _SWITCHES), "help"}
     found: list[str] = []
     words = list(argv)
@@ -426,7 +430,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _parse_value(key: str, raw: Any, where: str) -> Any:
-    """One value from text or from TOML's own types."""
+    """Parse one value from text or a TOML type."""
     option = _FIELDS[key]
     if key in _SWITCHES and isinstance(raw, bool):
         return raw
@@ -471,7 +475,7 @@ def _from_file(path: Path, *, required: bool) -> dict[str, Any]:
 
 
 def _meant(given: str, raw: Any) -> tuple[str | None, Any]:
-    """The field that a key of the file stands for, None for an unknown one, and its value: ``no-mdns`` is ``mdns`` denied."""
+    """Return the field (None if unknown) and value for a key of the file. ``no-mdns`` negates ``mdns``."""
     key = user_text.find_key(given, _FIELDS)
     if key is None and isinstance(raw, bool):
         denied = user_text.find_key(given, {f"no_{name}" for name in _SWITCHES})
@@ -480,9 +484,10 @@ def _meant(given: str, raw: Any) -> tuple[str | None, Any]:
 
 
 def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """The settings of this start; ``--help`` prints and exits 0 as argparse does.
+    """Load the configuration. ``--help`` prints and exits 0.
 
-    Raises UsageError, and LocalError for a key file that is not there and a state folder that cannot be read."""
+    Raises UsageError, or LocalError for a missing key file or an unreadable state folder.
+    """
     flags, rest = _parser().parse_known_args(_flags(argv))
     if rest:
         raise UsageError(f"{rest[0]!r} follows no flag: a model is given as --model NAME, text with spaces in quotes")
@@ -494,11 +499,11 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
     }
     for name in environ:
         key = name.removeprefix("MESHD_").lower()
-        # Others may have variables of this kind, so only what is nearly a setting is pointed out.
+        # MESHD_ variables have other uses too, so warn only about near misses.
         if key == name.lower() or key in _FIELDS:
             continue
         if near := user_text.did_you_mean(key, _FIELDS, show=lambda field: f"MESHD_{field.upper()}", likeness=0.8):
-            _log.warning("%s is no setting%s", name, near)
+            _log.warning("%s is not a setting%s", name, near)
     early: Config = replace(Config(), **{**env, **given})
     path = early.config or early.state / "meshd.toml"
     file = _from_file(path, required=early.config is not None)
@@ -506,13 +511,13 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 
 
 def _in_one_word(given: dict[str, Any]) -> dict[str, Any]:
-    """``exact`` and ``fast`` are other words for ``deterministic``."""
+    """Fold the aliases ``exact`` and ``fast`` into ``deterministic``."""
     said = [given[word] == on for word, on in (("exact", True), ("fast", False)) if word in given]
     return {**given, "deterministic": all(said)} if said else given
 
 
 def settled(config: Config) -> Config:
-    """Fill in what follows from the rest, and refuse what cannot be combined."""
+    """Fill in derived defaults and reject conflicting settings."""
     keyed = is_there(config.mesh_key_path, "--mesh-key" if config.mesh_key is not None else "--state-dir")
     if config.mesh_key is not None and not keyed:
         raise LocalError(f"--mesh-key: no file {config.mesh_key}; make one with `meshd key new`")
@@ -524,7 +529,7 @@ def settled(config: Config) -> Config:
         if not keyed and not endpoint.is_loopback and not config.insecure_lan:
             raise UsageError(
                 f"{flag} {endpoint} is not loopback and there is no mesh key: make one with `meshd key new`,"
-                " or say --insecure-lan"
+                " or pass --insecure-lan"
             )
     if http.port == mesh.port and http.port and http.host == mesh.host:
         raise UsageError(f"--http and --mesh are both {http}")

@@ -77,9 +77,9 @@ def test_ranges_in_both_spellings(text: str, env: dict[str, str]) -> None:
         (["--model", "m@int9"], "'int9' is not one of bf16"),
         (["--name", "a b"], "--name"),
         (["--http", "0.0.0.0:1"], "--http 0.0.0.0:1 is not loopback"),
-        (["--advertise", "0.0.0.0:8091"], "--advertise: '0.0.0.0:8091' is no address that a peer can reach"),
-        (["--advertise", "[::]"], "--advertise: '[::]' is no address"),
-        (["--advertise-http", "0.0.0.0"], "--advertise-http: '0.0.0.0' is no address that a peer can reach"),
+        (["--advertise", "0.0.0.0:8091"], "--advertise: '0.0.0.0:8091' is not an address that a peer can reach"),
+        (["--advertise", "[::]"], "--advertise: '[::]' is not an address"),
+        (["--advertise-http", "0.0.0.0"], "--advertise-http: '0.0.0.0' is not an address that a peer can reach"),
         (["--http", "127.0.0.1:x"], "'x' is not a port"),
         (["--http", "..:1"], "--http: '..' cannot be the name of a host"),
         (["--mesh", f"{'a' * 300}:1"], "--mesh: 'aaa"),
@@ -162,7 +162,7 @@ def test_a_folder_that_may_not_be_searched_names_the_flag(
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
     monkeypatch.setattr(Path, "stat", stat)
-    with pytest.raises(LocalError, match=f"{flag}: {tmp_path}/[a-z.]* cannot be looked at: Permission denied"):
+    with pytest.raises(LocalError, match=f"{flag}: {tmp_path}/[a-z.]* cannot be accessed: Permission denied"):
         load([flag, str(tmp_path / "k" if flag == "--mesh-key" else tmp_path)], {})
 
 
@@ -233,7 +233,7 @@ def test_a_variable_that_is_nearly_a_setting_is_pointed_out(
     assert (
         load([], {**env, "MESHD_MODLE": "x", "MESHD_API_KEY": "k", "MESHD_URL": "u", "MESHD_SEED": "1"}).model is None
     )
-    assert caplog.messages == ["MESHD_MODLE is no setting; did you mean MESHD_MODEL?"]
+    assert caplog.messages == ["MESHD_MODLE is not a setting; did you mean MESHD_MODEL?"]
 
 
 def test_a_value_in_another_spelling_is_the_value(env: dict[str, str]) -> None:
