@@ -1,7 +1,7 @@
-"""The Python client: ask a room for an answer, streamed, going on at another entry when one dies.
+"""The Python client: stream answers from a room, failing over to another entry when one dies.
 
-Nothing of a running answer is stored anywhere but here: the seed and the ids received so far are enough for any other entry to
-go on with the same tokens (`resume`), so a stream outlives the node it was asked at.
+Only the client stores a running answer. With the seed and the token ids received so far, any other entry can continue with the
+same tokens (`resume`).
 
     from meshd.client import Client
     with Client(["http://n1:8090", "http://n2:8090"]) as room:
@@ -15,8 +15,7 @@ The same under asyncio or trio:
         async for piece in room.stream("The capital of France is", max_tokens=16):
             print(piece.text, end="")
 
-What is decided (which entry next, what it is sent, how long it may be silent, what may be asked again, when to give up) is
-decided in `entries` and `answer`, which neither wait nor send; `sync` and `aio` do what they say with httpx.
+`entries` and `answer` decide on entry order, requests, timeouts and retries, without I/O. `sync` and `aio` run them on httpx.
 """
 
 from meshd.client.aio import AsyncClient

@@ -1,7 +1,7 @@
-"""The client for asyncio and trio: what `entries` and `answer` say, done with httpx.AsyncClient.
+"""The async client for asyncio and trio: runs the decisions of `entries` and `answer` on httpx.AsyncClient.
 
-Its streams are async generators. One that is left before its end is closed when it is collected; who wants its request ended at
-once closes it (``async with contextlib.aclosing(room.stream(…)) as pieces``).
+Streams are async generators. An abandoned one is closed on garbage collection. To cancel its request at once, close it:
+``async with contextlib.aclosing(room.stream(…)) as pieces``.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class AsyncClient:
         await self._http.aclose()
 
     def prefer(self, url: str) -> None:
-        """Begin at this one of the entries next time."""
+        """Try this entry first next time."""
         self._entries.prefer(url)
 
     # --- documents ----------------------------------------------------------------------------------------------------
@@ -56,7 +56,7 @@ class AsyncClient:
         return await self._call("GET", path, None, document)
 
     async def text(self, path: str) -> str:
-        """The body at ``path`` as it stands (``/metrics``)."""
+        """Return the body at ``path`` as text (``/metrics``)."""
         return await self._call("GET", path, None, text)
 
     async def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
@@ -87,8 +87,10 @@ class AsyncClient:
         return final
 
     async def chat(self, messages: MutableSequence[Message], said: str, **body: Any) -> AsyncGenerator[Piece, None]:
-        """Say something and stream the answer. Both are appended to ``messages``, the answer as far as it came; after an error
-        they are as before."""
+        """Send a user message and stream the answer.
+
+        Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
+        """
         with Turn(messages, said) as turn:
             async with aclosing(self.stream(messages=list(messages), **body)) as pieces:
                 async for piece in pieces:
@@ -98,8 +100,11 @@ class AsyncClient:
     async def stream(
         self, prompt: str | None = None, *, patience_s: float = 10.0, **body: Any
     ) -> AsyncGenerator[Piece, None]:
-        """Pieces of an answer as they come. A dead entry costs a pause, not a token: the stream goes on at the next one
-        for as long as ``patience_s`` passes without any progress. Raises RequestFailed, NoEntry."""
+        """Stream the pieces of an answer.
+
+        If an entry dies, the stream fails over to the next without losing a token. It gives up after ``patience_s`` without
+        progress. Raises RequestFailed, NoEntry.
+        """
         request = body if prompt is None else {**body, "prompt": prompt}
         patience = replace(self._patience, patience_s=patience_s)
         answer = Answer(self._entries, request, patience, time.monotonic())
@@ -128,7 +133,7 @@ class AsyncClient:
                             return
                 finally:
                     await _end(lines)
-                answer.lost("the stream ended without an end", time.monotonic())
+                answer.lost("the stream ended before its final event", time.monotonic())
         except httpx.RequestError as error:
             answer.lost(why(error), time.monotonic())
 
@@ -154,8 +159,11 @@ class AsyncClient:
 
 
 async def _end(lines: AsyncIterator[str]) -> None:
-    """Leave a stream before its end. httpx reads through generators within generators that it does not close, which trio warns
-    of when they are collected; a read that is cancelled at once ends them all, from the innermost."""
+    """Close a stream early.
+
+    httpx leaves its nested generators open, and trio warns when they are collected. A cancelled read closes them all, innermost
+    first.
+    """
     with anyio.CancelScope() as reading:
         reading.cancel()
         async for _ in lines:

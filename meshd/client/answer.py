@@ -1,11 +1,11 @@
-"""One streamed answer, whoever gives it: what to do next, and what is made of what comes.
+"""The failover state machine of a streamed answer (`Answer`), and chat history updates (`Turn`).
 
-Owns the order of entries, what each is sent so that it goes on where the last one stopped, how long one may be silent, which
-failures are tried elsewhere and when to give up. Pure: the time is an argument and it must not know how anything is sent. A
-shell does what `next` says and tells what came of it (`line`, `refused`, `lost`, `awake`) till `next` returns None or raises.
+`Answer` decides the order of entries, the resume request, silence timeouts, which failures to retry and when to give up. It is
+pure: time is an argument and it does no I/O. The caller performs the action that `next` returns and reports the result (`line`,
+`refused`, `lost`, `awake`), until `next` returns None or raises.
 
-Invariants: ids are given out once each and in order; whatever was given out is sent to the next entry as forced; an entry
-that answered is not asked again before the others were. Times are seconds on the caller's monotonic clock.
+Invariants: token ids are returned once each, in order. All returned ids go to the next entry as forced tokens. An entry that
+answered is not retried before the others. Times are seconds on the caller's monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from meshd.client.entries import Entries, NoEntry, NotMeshd, RequestFailed, docu
 from meshd.client.shapes import event_misfit
 from meshd.errors import MeshdError, NotReady
 
-SILENCE_S: Final = 1.0  # an entry that is asked to gives a sign of life four times a second
+SILENCE_S: Final = 1.0  # on request, an entry sends four heartbeats a second
 CONNECT_S: Final = 3.0
-LONGER: Final = 0.5  # by so much more is each further entry waited for: where all are slow, leaving them helps nobody
-AWAKE_S: Final = 1.0  # how long another entry has to say that it is there
-FRESH_S: Final = 1.0  # what an entry said of the room longer ago may not be so any more
-LATE_S: Final = 0.5  # after the deadline the entry's own word of it may still come
-PAUSE_S: Final = 0.05  # when all have failed, before they are asked again
-FULL_S: Final = 1.0  # so long at most when all were full, time after time: places come with the ends of answers
+LONGER: Final = 0.5  # the silence timeout grows by this share per lost entry: failover is useless if all are slow
+AWAKE_S: Final = 1.0  # timeout for another entry's liveness check
+FRESH_S: Final = 1.0  # an entry's error about the room is stale after this long
+LATE_S: Final = 0.5  # grace after the deadline for the entry's own timeout error
+PAUSE_S: Final = 0.05  # pause before retrying once all entries have failed
+FULL_S: Final = 1.0  # maximum back-off while all entries are full; slots free up as answers end
 _BEAT: Final = {"X-Mesh-Beat": "1"}
 _FULL: Final = 429
 _TOO_LATE: Final = 504
@@ -36,9 +36,11 @@ _TOO_LATE: Final = 504
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """New text of a running answer. The last piece carries the whole answer object in ``final``. ``route`` names the nodes
-    that compute it, as far as they were known when this entry accepted the request; ``entry`` is the URL that it came from and
-    ``session`` what that entry calls it."""
+    """New text of a running answer. The last piece carries the whole answer object in ``final``.
+
+    ``route`` names the computing nodes known when the entry accepted the request. ``entry`` is that entry's URL and ``session``
+    its id for the answer.
+    """
 
     text: str = ""
     tokens: tuple[int, ...] = ()
@@ -50,7 +52,7 @@ class Piece:
 
 @dataclass(frozen=True, slots=True)
 class Post:
-    """Send this and tell every line of what comes; ``read_s`` without one, or ``connect_s`` without a connection, is a loss."""
+    """Action: send this request and report each response line. Report `lost` on a ``connect_s`` or ``read_s`` timeout."""
 
     url: str
     body: Mapping[str, Any]
@@ -61,7 +63,7 @@ class Post:
 
 @dataclass(frozen=True, slots=True)
 class Race:
-    """Ask all of these at once for a sign of life, and tell who gave one first."""
+    """Action: health-check these entries concurrently and report the first to respond."""
 
     urls: tuple[str, ...]
     within_s: float
@@ -69,15 +71,18 @@ class Race:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Wait."""
+    """Action: sleep."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """``silence_s`` is for an entry that could be left for another, ``timeout_s`` for one that could not; ``patience_s`` of
-    failures without any progress are the end. A new token is progress, and so is an entry that worked for longer than that."""
+    """A stream's timeouts.
+
+    ``silence_s`` applies if there is another entry to fail over to, otherwise ``timeout_s``. The stream gives up after
+    ``patience_s`` of failures without progress. Progress is a new token, or an entry working for longer than ``patience_s``.
+    """
 
     timeout_s: float = 60.0
     silence_s: float = SILENCE_S
@@ -86,7 +91,7 @@ class Patience:
 
 @dataclass(slots=True)
 class _Progress:
-    """What is needed to go on elsewhere."""
+    """The state needed to resume on another entry."""
 
     seed: int | None = None
     digest: str | None = None
@@ -101,7 +106,7 @@ class _Progress:
 
 
 class Answer:
-    """``request`` is the body of ``POST /chain``."""
+    """The state machine of one streamed answer. ``request`` is the body of ``POST /chain``."""
 
     def __init__(self, entries: Entries, request: Mapping[str, Any], patience: Patience, now: float) -> None:
         self._entries, self._patience, self._began = entries, patience, now
@@ -109,37 +114,37 @@ class Answer:
         self._several = len(entries.urls) > 1
         self._at = entries.first
         self._progress = _Progress()
-        self._tried: dict[int, tuple[MeshdError, float]] = {}  # since the last token, and when
+        self._tried: dict[int, tuple[MeshdError, float]] = {}  # failures since the last token, with their times
         self._before, self._give_up = 0, now + patience.patience_s
         self._left = 0  # entries that were lost since then
         self._pause_s = PAUSE_S
         self._heard = now
-        self._asked = self._alive = now  # the entry that was asked last: when, and when its last line came
+        self._asked = self._alive = now  # times of the current request and of its latest line
         self._todo: deque[Post | Race | Pause] = deque()
         self._racing: list[int] = []
         self._failed: MeshdError | None = None
         self._whole = False
-        self.listening = False  # what the entry that was asked last says is still of interest
+        self.listening = False  # whether to keep reading the current response
 
     def next(self, now: float) -> Post | Race | Pause | None:
-        """What to do; None when the answer is whole. Raises RequestFailed, NoEntry."""
+        """Return the next action, or None when the answer is complete. Raises RequestFailed, NoEntry."""
         if self._failed is not None:
             raise self._failed
         if self._whole:
             return None
         return self._todo.popleft() if self._todo else self._post(now)
 
-    # --- what came of it ----------------------------------------------------------------------------------------------
+    # --- results ------------------------------------------------------------------------------------------------------
 
     def line(self, line: str, now: float) -> Piece | None:
-        """A line of the stream. A comment is a sign of life and nothing else."""
+        """Handle one line of the stream. An SSE comment is only a heartbeat."""
         self._alive = now
         data = line[5:].strip() if line.startswith("data:") else ""
         if not data or data == "[DONE]":
             return None
         event, wrong = _event(data)
         if wrong := wrong or self._too_much(event):
-            self.lost(f"a line that is no event of an answer ({wrong}): is this meshd?", now)
+            self.lost(f"a line that is not an answer event ({wrong}): is this meshd?", now)
             return None
         if "error" in event:
             status = event["error"].get("status")
@@ -151,7 +156,7 @@ class Answer:
         return piece
 
     def refused(self, status: int, body: bytes, now: float) -> None:
-        """The entry answered with another status than 200."""
+        """Handle a status other than 200."""
         try:
             document(self._url, status, body)
         except RequestFailed as error:
@@ -160,13 +165,13 @@ class Answer:
             self.lost(f"HTTP {status}: is this meshd?", now)
 
     def lost(self, why: str, now: float) -> None:
-        """The entry cannot be reached, fell silent, or stopped in the middle."""
+        """Handle an entry that is unreachable, silent or disconnected mid-stream."""
         if (left_ms := self._left_ms(now)) is not None and left_ms <= 0:
             why += f" when the {self._request['deadline_ms']} ms that the request gives were over"
         self._problem(unreachable(self._url, why), now)
 
     def awake(self, url: str | None) -> None:
-        """Who won the `Race`. None: nobody, then the next in turn is as good as any."""
+        """Select the winner of the `Race`, or the next entry in turn if None."""
         urls = [self._entries.urls[i] for i in self._racing]
         self._at = self._racing[urls.index(url) if url is not None else 0]
 
@@ -193,12 +198,12 @@ class Answer:
         return Post(self._url + "/chain", body, headers, self._in_time(connect_s, now), self._in_time(read_s, now))
 
     def _left_ms(self, now: float) -> int | None:
-        """Of the caller's deadline, which is one for all entries together."""
+        """Return the time left until the caller's deadline, which spans all entries."""
         whole = self._request.get("deadline_ms")
         return None if whole is None else int(whole - (now - self._began) * 1000)
 
     def _in_time(self, seconds: float, now: float) -> float:
-        """So long, but not past the caller's deadline."""
+        """Clamp a timeout to the caller's deadline."""
         left_ms = self._left_ms(now)
         return seconds if left_ms is None else min(seconds, max(0, left_ms) / 1000 + LATE_S)
 
@@ -221,7 +226,7 @@ class Answer:
         self._go_elsewhere(problem, now)
 
     def _worked(self, problem: MeshdError) -> bool:
-        """True when the entry was at work for long before it failed: what was computed of a long prompt is kept."""
+        """Return whether the entry worked for long before failing. This is progress: a partial prefill is kept."""
         stalled = isinstance(problem, RequestFailed) and problem.http_status == _TOO_LATE
         return not stalled and self._alive - self._asked > self._patience.patience_s
 
@@ -233,19 +238,19 @@ class Answer:
             self._at, (told, at) = max(self._tried.items(), key=lambda tried: (_worth(tried[1][0]), tried[1][1]))
             if late or now - at <= FRESH_S or not _worth(told):
                 self._failed = told
-            return  # else it is asked once more: the others took their time
+            return  # otherwise the error is stale, so retry that entry
         if not left:
             self._pause_s = min(FULL_S, 2 * self._pause_s) if self._all_full() else PAUSE_S
             self._todo.append(Pause(self._in_time(self._pause_s, now)))
             self._tried.clear()
             left = others[:1] or [self._at]
-        if isinstance(problem, NoEntry) and len(left) > 1:  # where one entry has gone, others may have gone with it
+        if isinstance(problem, NoEntry) and len(left) > 1:  # other entries may have failed with it
             self._racing = left
             self._todo.append(Race(tuple(self._entries.urls[i] for i in left), self._in_time(AWAKE_S, now)))
         self._at = left[0]
 
     def _all_full(self) -> bool:
-        """Those that are there. A crowd that asked twenty times a second would take from them what its answers need."""
+        """Return whether all reachable entries are full. Many clients retrying 20 times a second would slow them down."""
         return {told.http_status for told, _ in self._tried.values() if isinstance(told, RequestFailed)} == {_FULL}
 
     # --- events -------------------------------------------------------------------------------------------------------
@@ -267,20 +272,20 @@ class Answer:
         return None
 
     def _too_much(self, event: Mapping[str, Any]) -> str:
-        """What is wrong with an event beyond the longest answer: who ignores what it is resumed with would go on for ever."""
+        """Return an error if the event exceeds max_tokens. A server that ignores ``resume`` could otherwise run forever."""
         most, new = self._request.get("max_tokens"), () if "finish_reason" in event else event.get("tokens", ())
         too_many = isinstance(most, int) and len(self._progress.tokens) + len(new) > most
         return f"more than the {most} tokens asked for" if too_many else ""
 
     def _with_what_came_before(self, final: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The last entry's answer object, with what earlier entries sent in front."""
+        """Return the final answer object, with the output of earlier entries prepended."""
         if len(final.get("tokens", ())) >= len(self._progress.tokens):
             return final
         return {**final, "tokens": list(self._progress.tokens), "text": self._progress.text}
 
 
 def _event(data: str) -> tuple[Mapping[str, Any], str]:
-    """The event in a line, and what is wrong with it: judged whole, so that nothing of another program's is taken."""
+    """Parse an event and return (event, error). An invalid event is dropped whole: it may be another program's."""
     try:
         event = json.loads(data)
     except (ValueError, RecursionError):
@@ -290,23 +295,23 @@ def _event(data: str) -> tuple[Mapping[str, Any], str]:
 
 
 def _worth(problem: MeshdError) -> int:
-    """What to tell rather: what an entry said of the room, then of itself (it takes nothing now), then that it was not there."""
+    """Rank an error for reporting: about the room (2), entry not ready (1), entry unreachable or not meshd (0)."""
     if not isinstance(problem, RequestFailed) or isinstance(problem, NotMeshd):
         return 0
     return 1 if problem.error.get("code") == NotReady.code else 2
 
 
 # --- conversations ----------------------------------------------------------------------------------------------------
-# A conversation: what was said by whom. Pure.
-#
-# A turn enters its question at once and the answer when it is over, as far as it came: a caller that stops an answer goes on
-# from there. A question that fails, or is stopped before any answer, leaves the conversation as it was.
 
 Message = dict[str, str]
 
 
 class Turn:
-    """One question and its answer, as a context. ``messages`` belongs to the caller and may begin with a system message."""
+    """A context manager that adds one chat turn to the caller's ``messages``, which may begin with a system message.
+
+    The question is appended at once and the answer on exit, even if stopped partway. If the request fails, or is stopped before
+    any text arrives, ``messages`` is restored.
+    """
 
     def __init__(self, messages: MutableSequence[Message], said: str) -> None:
         self._messages, self._heard, self._whole = messages, list[str](), False
@@ -323,9 +328,7 @@ class Turn:
     def __exit__(
         self, kind: type[BaseException] | None, _error: BaseException | None, _at: TracebackType | None
     ) -> None:
-        failed = kind is not None and issubclass(
-            kind, Exception
-        )  # others, like GeneratorExit, are the caller's leaving
+        failed = kind is not None and issubclass(kind, Exception)  # others, like GeneratorExit, mean the caller stopped
         answer = "".join(self._heard)
         if failed or not (answer or self._whole):
             del self._messages[self._at : self._at + 1]

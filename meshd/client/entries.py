@@ -1,7 +1,6 @@
-"""The entries of a room, what they say when they fail, and how a document is got from whichever of them gives it.
+"""A room's entry nodes, the client's errors, and fetching a document with failover.
 
-Owns which of the entries is asked first and which failures another entry may do better with. Pure: it must not know how a
-request is sent. Raises RequestFailed, NoEntry.
+Decides which entry is tried first and which failures are retried on another. Pure: no I/O. Raises RequestFailed, NoEntry.
 """
 
 from __future__ import annotations
@@ -20,18 +19,20 @@ DEFAULT_URL: Final = f"http://127.0.0.1:{HTTP_PORT}"
 # Another entry may do better; other statuses are the caller's fault.
 _ELSEWHERE: Final = frozenset({429, 502, 503, 504})
 
-# What people copy behind an entry's address: the base URL of other clients, or an endpoint's path.
+# Suffixes that users paste with an address: other clients' base paths, or an endpoint's path.
 _BEHIND: Final = re.compile(
     r"(/v1(/[a-z/]*)?|/chain|/status|/mesh/(peers|hive|model|room|targets))?/*([?#].*)?$", re.IGNORECASE
 )
-_ERRNO: Final = re.compile(r"^\[Errno -?\d+\] ")  # in front of what the system says
+_ERRNO: Final = re.compile(r"^\[Errno -?\d+\] ")  # prefix of OSError messages
 
 Read = TypeVar("Read")
 
 
 class RequestFailed(MeshdError):
-    """The room's own error, as it said it: ``code``, ``status`` and the whole error object. ``waited_s``: how long the entry
-    had been silent before it said so."""
+    """An error response from the room, with its HTTP status and the whole error object.
+
+    ``waited_s``: how long the entry was silent before sending it.
+    """
 
     def __init__(self, status: int, error: Mapping[str, Any], *, waited_s: float = 0.0) -> None:
         param = error.get("param")
@@ -42,19 +43,19 @@ class RequestFailed(MeshdError):
 
     @property
     def final(self) -> bool:
-        """No other entry would say anything else."""
+        """Whether every other entry would return the same error."""
         return self.http_status not in _ELSEWHERE
 
 
 class NotMeshd(RequestFailed):
-    """Another program answered, or meshd's words did not come through as they were. ``what`` was found at ``url``."""
+    """The response is another program's, or was corrupted. ``what`` describes what ``url`` returned."""
 
     def __init__(self, url: str, status: int, what: str) -> None:
         super().__init__(status, {"message": f"{url}: HTTP {status}, {what}: is this meshd?"})
 
     @property
     def final(self) -> bool:
-        return False  # the other entries may be what they should
+        return False  # other entries may be fine
 
 
 class NoEntry(PeerError):
@@ -64,12 +65,12 @@ class NoEntry(PeerError):
 
 
 def base_of(url: str) -> str:
-    """An entry's address without what stands behind it: ``http://n1:8090/v1/`` is ``http://n1:8090``."""
+    """Return an entry's base URL: ``http://n1:8090/v1/`` becomes ``http://n1:8090``."""
     return _BEHIND.sub("", url.strip(), count=1)
 
 
 def unreachable(url: str, why: str) -> NoEntry:
-    """An entry that did not answer, with what might help."""
+    """Build the error for an unreachable entry, with a hint."""
     parts = urlsplit(url)
     cure = "is a node running there? (`meshd start`, or --url)"
     if "CERTIFICATE_VERIFY_FAILED" in why:
@@ -84,7 +85,7 @@ def unreachable(url: str, why: str) -> NoEntry:
 
 
 class Entries:
-    """``urls`` in the order in which they were given. ``first`` is asked first: the one that answered last."""
+    """The entry URLs in the given order. ``first`` indexes the one that answered last, which is tried first."""
 
     def __init__(self, urls: Sequence[str] | str) -> None:
         self.urls = tuple(base_of(url) for url in ([urls] if isinstance(urls, str) else urls))
@@ -93,16 +94,16 @@ class Entries:
         self.first = 0
 
     def prefer(self, url: str) -> None:
-        """Begin at this one next time."""
+        """Try this entry first next time."""
         self.first = self.urls.index(base_of(url))
 
     def after(self, at: int) -> list[int]:
-        """The others, in turn."""
+        """Return the other entries' indexes in round-robin order."""
         return [i % len(self.urls) for i in range(at + 1, at + len(self.urls))]
 
 
 class Call(Generic[Read]):
-    """One document, asked of each entry in turn until one gives it or says that nobody will."""
+    """One document request, tried on each entry until it succeeds or gets a final error."""
 
     def __init__(self, entries: Entries, path: str, read: Callable[[str, int, bytes], Read]) -> None:
         self._entries, self._path, self._read = entries, path, read
@@ -111,7 +112,7 @@ class Call(Generic[Read]):
         self._found: list[Read] = []
 
     def urls(self) -> Iterator[str]:
-        """Where to ask next, until there is a result. Tell what came of each before taking another."""
+        """Yield URLs to try until there is a result. Call `answered` or `lost` after each."""
         for at in (self._entries.first, *self._entries.after(self._entries.first)):
             self._at = at
             yield self._url
@@ -119,7 +120,7 @@ class Call(Generic[Read]):
                 return
 
     def answered(self, status: int, body: bytes) -> None:
-        """The entry answered."""
+        """Record the entry's response."""
         try:
             self._found = [self._read(self._url, status, body)]
             self._entries.first = self._at
@@ -127,11 +128,11 @@ class Call(Generic[Read]):
             self._problem = error
 
     def lost(self, why: str) -> None:
-        """The entry is not there, or did not answer."""
+        """Record that the entry did not respond."""
         self._problem = unreachable(self._entries.urls[self._at], why)
 
     def result(self) -> Read:
-        """What was found; else raises what the last entry said."""
+        """Return the result, or raise the last entry's error."""
         if self._found:
             return self._found[0]
         raise self._problem
@@ -142,10 +143,10 @@ class Call(Generic[Read]):
 
 
 def document(url: str, status: int, body: bytes) -> Any:
-    """A JSON document; an ``error`` in it is raised, and so is a document that no node of ours gives."""
+    """Parse and validate a JSON response. Raises RequestFailed for an ``error``, NotMeshd for a schema mismatch."""
     try:
         found = json.loads(body)
-    except (ValueError, RecursionError):  # the latter for what is nested without end
+    except (ValueError, RecursionError):  # RecursionError: nested too deeply
         raise NotMeshd(url, status, "not JSON") from None
     told = isinstance(found, dict) and "error" in found
     if told and not misfit(found, ERROR):
@@ -158,7 +159,7 @@ def document(url: str, status: int, body: bytes) -> Any:
 
 
 def text(url: str, status: int, body: bytes) -> str:
-    """A body as it stands; a status that is an error is raised as `document` does."""
+    """Decode a text response. An error status raises as in `document`."""
     return body.decode(errors="replace") if status < 400 else str(document(url, status, body))
 
 

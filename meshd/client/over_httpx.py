@@ -1,4 +1,4 @@
-"""What both kinds of client have in common in front of httpx: what it takes for an address and a key, and how it fails."""
+"""httpx helpers for both clients: URL and key validation, settings, timeouts and error text."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from meshd.client.answer import CONNECT_S, LATE_S, Post
 from meshd.client.entries import Entries, NoEntry
 from meshd.errors import Unauthorized
 
-_KEPT: Final = 20  # connections that nobody uses
+_KEPT: Final = 20  # idle keep-alive connections
 
 
 def entries_of(urls: Sequence[str] | str) -> Entries:
-    """The entries, all of them addresses. Raises NoEntry: asking one that is none would raise errors of many kinds."""
+    """Validate the entry URLs. Raises NoEntry; requesting a malformed one would raise assorted errors."""
     entries = Entries(urls)
     for url in entries.urls:
         if wrong := not_an_address(url):
@@ -25,10 +25,10 @@ def entries_of(urls: Sequence[str] | str) -> Entries:
 
 
 def not_an_address(url: str) -> str:
-    """Why nothing can be asked at this URL, naming it; "" for an address. A name need not exist."""
+    """Return an error naming a malformed URL, or "". The host name need not resolve."""
     try:
         found = httpx.URL(url)
-        found.host.encode("idna")  # as the resolver will; an empty or endless label is an error of its own kind there
+        found.host.encode("idna")  # the resolver would raise UnicodeError for an empty or overlong label
         sound = found.scheme in ("http", "https") and bool(found.host) and 0 <= (found.port or 0) <= 65535
     except (httpx.InvalidURL, ValueError):  # a name that cannot be encoded is a ValueError
         sound = False
@@ -36,39 +36,39 @@ def not_an_address(url: str) -> str:
 
 
 def is_sendable(key: str) -> bool:
-    """A key can stand in a header: no space, no line's end, nothing unseen."""
+    """Return whether a key is valid in a header: printable and without spaces."""
     return key.isprintable() and " " not in key
 
 
 def settings(key: str | None, timeout_s: float) -> dict[str, Any]:
-    """Arguments of httpx.Client and httpx.AsyncClient. Raises Unauthorized for what can be no key, without showing it."""
+    """Return arguments for httpx.Client and httpx.AsyncClient. Raises Unauthorized for a malformed key, without showing it."""
     if key and not is_sendable(key):
-        raise Unauthorized("the key holds a space, a line's end or another character that no key has")
+        raise Unauthorized("the key contains a space, a line break or another invalid character")
     headers = {"Authorization": _credentials(key)} if key else {}
-    # A stream that waited for one of httpx's hundred connections would take its entry for silent.
+    # A stream queued behind httpx's default limit of 100 connections would treat its entry as silent.
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=_KEPT)
     timeout = httpx.Timeout(timeout_s, connect=CONNECT_S)
     return {"headers": headers, "timeout": timeout, "limits": limits, "trust_env": False}
 
 
 def _credentials(key: str) -> str:
-    """Basic where the key is not ASCII: what a Bearer may hold beyond that is not agreed on."""
+    """Return the Authorization value. Non-ASCII keys use Basic, because Bearer has no agreed encoding for them."""
     return f"Bearer {key}" if key.isascii() else f"Basic {base64.b64encode(f':{key}'.encode()).decode()}"
 
 
 def sent(post: Post) -> dict[str, Any]:
-    """Arguments of their ``stream``."""
+    """Return arguments for httpx's ``stream``."""
     timeout = httpx.Timeout(post.read_s, connect=post.connect_s)
     return {"method": "POST", "url": post.url, "json": post.body, "headers": post.headers, "timeout": timeout}
 
 
 def timeout_of(body: Mapping[str, Any] | None, timeout_s: float) -> httpx.Timeout:
-    """For an answer that comes whole: the request's own deadline counts where it gives a longer one."""
+    """Return the timeout of a non-streaming request, extended to its deadline if that is longer."""
     deadline_ms = (body or {}).get("deadline_ms")
     whole_s = deadline_ms / 1000 + LATE_S if isinstance(deadline_ms, int) else 0.0
     return httpx.Timeout(max(timeout_s, whole_s), connect=CONNECT_S)
 
 
 def why(error: httpx.RequestError) -> str:
-    """For `unreachable`."""
+    """Describe an httpx error for `unreachable`."""
     return "timed out" if isinstance(error, httpx.TimeoutException) else str(error).rstrip(".") or type(error).__name__

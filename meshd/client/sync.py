@@ -1,4 +1,4 @@
-"""The client for code that waits: what `entries` and `answer` say, done with httpx.Client."""
+"""The blocking client: runs the decisions of `entries` and `answer` on httpx.Client."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
 
 class Client:
-    """A room behind one or more entries. ``urls`` are tried in turn; the one that answered last is tried first.
+    """A blocking client for a room. ``urls`` are tried in turn, starting with the one that answered last.
 
-    A stream with another entry to go to does not wait for one that is silent: it asks for signs of life, and goes on at
-    whichever of the others answers first when there are none for ``silence_s``. ``timeout_s`` is for everything else."""
+    With several entries, a stream requests heartbeats. After ``silence_s`` without one it fails over to the first other entry
+    that responds. ``timeout_s`` applies to everything else.
+    """
 
     def __init__(
         self,
@@ -44,7 +45,7 @@ class Client:
         self._http.close()
 
     def prefer(self, url: str) -> None:
-        """Begin at this one of the entries next time."""
+        """Try this entry first next time."""
         self._entries.prefer(url)
 
     # --- documents ----------------------------------------------------------------------------------------------------
@@ -54,7 +55,7 @@ class Client:
         return self._call("GET", path, None, document)
 
     def text(self, path: str) -> str:
-        """The body at ``path`` as it stands (``/metrics``)."""
+        """Return the body at ``path`` as text (``/metrics``)."""
         return self._call("GET", path, None, text)
 
     def post(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
@@ -84,8 +85,10 @@ class Client:
         return final
 
     def chat(self, messages: MutableSequence[Message], said: str, **body: Any) -> Generator[Piece, None, None]:
-        """Say something and stream the answer. Both are appended to ``messages``, the answer as far as it came; after an error
-        they are as before."""
+        """Send a user message and stream the answer.
+
+        Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
+        """
         with Turn(messages, said) as turn:
             for piece in self.stream(messages=list(messages), **body):
                 turn.heard(piece)
@@ -94,8 +97,11 @@ class Client:
     def stream(
         self, prompt: str | None = None, *, patience_s: float = 10.0, **body: Any
     ) -> Generator[Piece, None, None]:
-        """Pieces of an answer as they come. A dead entry costs a pause, not a token: the stream goes on at the next one
-        for as long as ``patience_s`` passes without any progress. Raises RequestFailed, NoEntry."""
+        """Stream the pieces of an answer.
+
+        If an entry dies, the stream fails over to the next without losing a token. It gives up after ``patience_s`` without
+        progress. Raises RequestFailed, NoEntry.
+        """
         request = body if prompt is None else {**body, "prompt": prompt}
         patience = replace(self._patience, patience_s=patience_s)
         answer = Answer(self._entries, request, patience, time.monotonic())
@@ -118,7 +124,7 @@ class Client:
                         yield piece
                     if not answer.listening:
                         return
-                answer.lost("the stream ended without an end", time.monotonic())
+                answer.lost("the stream ended before its final event", time.monotonic())
         except httpx.RequestError as error:
             answer.lost(why(error), time.monotonic())
 

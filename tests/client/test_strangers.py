@@ -104,6 +104,6 @@ def test_bytes_that_cannot_be_read_are_a_failure_of_the_entry(name: str) -> None
 def test_events_that_are_not_ours_are_a_failure_of_the_entry(door: Door, event: object) -> None:
     with (
         stranger(f"data: {json.dumps(event)}\n\n".encode(), Content_Type="text/event-stream") as url,
-        pytest.raises(NoEntry, match="no event of an answer"),
+        pytest.raises(NoEntry, match="not an answer event"),
     ):
         door.ask([url], "x")
