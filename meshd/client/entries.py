@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from meshd.client.shapes import DOCUMENTS, ERROR, misfit
+from meshd.client.shapes import DOCUMENTS, ErrorBody, misfit
 from meshd.errors import MeshdError, PeerError
 
 HTTP_PORT: Final = 8090
@@ -149,11 +149,11 @@ def document(url: str, status: int, body: bytes) -> Any:
     except (ValueError, RecursionError):  # RecursionError: nested too deeply
         raise NotMeshd(url, status, "not JSON") from None
     told = isinstance(found, dict) and "error" in found
-    if told and not misfit(found, ERROR):
+    if told and not misfit(found, ErrorBody):
         raise failure(status, found)
     path = urlsplit(url).path
     shape: Any = next((shape for end, shape in DOCUMENTS.items() if path.endswith(end)), object)
-    if wrong := misfit(found, ERROR if told or status >= 400 else shape):
+    if wrong := misfit(found, ErrorBody if told or status >= 400 else shape):
         raise NotMeshd(url, status, f"but not as meshd answers ({wrong})")
     return found
 

@@ -1,4 +1,4 @@
-"""What is said of a document that is not as meshd answers: where, and what is there instead."""
+"""Response validation: which documents are accepted, and how a mismatch is reported."""
 
 from __future__ import annotations
 
@@ -7,34 +7,37 @@ from typing import Any
 
 import pytest
 
-from meshd.client.shapes import ABSENT, ANSWER, DOCUMENTS, RANGE, Each, Row, event_misfit, misfit
+from meshd.client.shapes import DOCUMENTS, FinalAnswer, event_misfit, misfit
 from tests.api.rig import Rig, client
 from tests.fakes.chain import FakeChain
 
+STATUS = {"name": "n1", "state": "ready", "layers": [0, 15]}
+
+
+@pytest.mark.parametrize("more", [{}, {"layers": None}, {"unknown": 1}, {"\ud800": 1}])
+def test_null_layers_and_unknown_fields_are_accepted(more: dict[str, Any]) -> None:
+    assert not misfit({**STATUS, **more}, DOCUMENTS["/status"])
+
+
+@pytest.mark.parametrize("layers", [[15, 15], [-1, 15], [0, True], [0], [0, 1, 2], "0..15"])
+def test_an_invalid_range_is_refused(layers: Any) -> None:
+    assert "$.layers" in misfit({**STATUS, "layers": layers}, DOCUMENTS["/status"])
+
 
 @pytest.mark.parametrize(
-    ("found", "shape", "wrong"),
+    ("event", "wrong"),
     [
-        ({"a": 1, "b": 2}, {"a": int}, ""),
-        ({}, {"a": int}, "a is missing"),
-        ({"a": {"b": [1, "x"]}}, {"a": {"b": [int]}}, 'a.b[1] is "x"'),
-        (None, {"a": int}, "it is null"),
-        (None, ({"a": int}, None), ""),
-        ({"a": "x"}, ({"a": int}, None), 'a is "x"'),
-        ([1, "n1"], Row((int, str)), ""),
-        ([[1]], [Row((int, str))], "[0] is [1]"),
-        ({"x": {"n": 1}, "y": {}}, Each({"n": int}), "y.n is missing"),
-        ([0, 15], RANGE, ""),
-        ({"layers": [15, 15]}, {"layers": RANGE}, "layers is [15, 15]"),
-        ([0, True], RANGE, "[0, true]"),
-        ({}, {"a": (int, ABSENT)}, ""),
-        ({"a": None}, {"a": (int, ABSENT)}, "a is null"),
-        ("x" * 80, int, f'it is "{"x" * 56}...'),
+        ({}, ""),
+        ({"seed": None}, ""),
+        (None, "got `null`"),
+        ({"text": None}, "$.text"),
+        ({"tokens": [1, "x"]}, "$.tokens[1]"),
+        ({"error": {"message": "x"}}, "`code`"),
     ],
 )
-def test_the_first_place_that_does_not_fit(found: Any, shape: Any, wrong: str) -> None:
-    assert misfit(found, shape).endswith(wrong)
-    assert bool(misfit(found, shape)) is bool(wrong)
+def test_event_fields_are_optional_but_typed(event: Any, wrong: str) -> None:
+    assert wrong in event_misfit(event)
+    assert bool(event_misfit(event)) is bool(wrong)
 
 
 def test_whatever_a_node_says_fits() -> None:
@@ -44,9 +47,9 @@ def test_whatever_a_node_says_fits() -> None:
             assert not misfit(found, shape), path
         whole = http.post("/chain", json={"prompt": "x", "max_tokens": 3}).json()
     assert not event_misfit(whole)
-    for key in ANSWER:
+    for key in FinalAnswer.__struct_fields__:
         half = copy.deepcopy(whole)
         del half[key]
-        assert event_misfit(half) == f"{key} is missing"
+        assert f"missing required field `{key}`" in event_misfit(half)
     whole["route"][0]["compute_ms"] = "fast"
-    assert event_misfit(whole) == 'route[0].compute_ms is "fast"'
+    assert "$.route[0].compute_ms" in event_misfit(whole)
