@@ -1,6 +1,5 @@
-"""Links between peers, and between a daemon and its engine worker: frames, streams, TLS, the pool.
+"""Links between peers, and between a daemon and its engine worker: framing, multiplexing, TLS, connection pool.
 
-``wire`` is the contract. ``frame``, ``flow``, ``assemble``, ``fault`` and ``multiplex`` are pure: one state machine for every
-kind of link. ``peer_link`` and ``peer_stream`` run it on trio, ``pool`` keeps the links of a node, ``doorkeeper`` (with ``tls``
-and ``hello``) decides who may be at the other end.
+``interface`` is the contract. ``codec``, ``frame``, ``fault`` and ``multiplex`` are sans-I/O and serve every kind of link.
+``link`` runs them on trio over a ``transport``. ``pool`` keeps a node's links. ``handshake`` authenticates peers.
 """

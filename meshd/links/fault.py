@@ -1,8 +1,8 @@
-"""Errors on the wire: a peer's failure is raised here as the same class.
+"""Error serialisation: a peer's error is raised locally as the same class. Pure.
 
-Pure. An error travels as its public code, its message and the few values that its class carries. An unknown code, or values
-that do not fit, become PeerError with the peer's words. So do the errors that speak of a link itself (link lost, wrong peer,
-bad bytes): told by a peer they are about *its* links, and raised here as they are they would mean this one.
+An error travels as its public code, its message and its class's fields. An unknown code or invalid fields become PeerError with
+the peer's message. So do link errors (link lost, wrong peer, bad bytes): they describe the *peer's* links, and would be mistaken
+for a failure of this one.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from meshd.vocabulary import LayerRange
 
 
 def to_err(stream: int, error: BaseException) -> Err:
-    """The ERR frame for ``error``. What is not one of ours travels by its class name: its text may hold a prompt."""
+    """Return the ERR frame for ``error``. A non-meshd error sends only its class name: its text may contain a prompt."""
     if not isinstance(error, MeshdError):
         return Err(stream, MeshdError.code, f"internal error ({type(error).__name__})")
     return Err(stream, error.code, error.message, _detail(error))

@@ -1,13 +1,12 @@
-"""The frame codec: the bytes of a link, between peers and between a daemon and its engine worker.
-
-Owns the layout and its caps. Knows nothing of streams' states, credit, sockets or tasks.
+"""The frame codec: the byte layout and size caps of peer links and engine worker links. Sans-I/O.
 
 A frame is a 9-byte head (u32 payload length, u8 type, u32 stream id, big-endian) and a payload. Stream 0 is the link itself
 (PING, PONG, GOAWAY); every other frame names a stream. Maps travel as msgpack, bodies raw.
 
-Invariants: `FrameDecoder.feed_untrusted` raises only `BadFrame`, and looks at a frame's length before it keeps a byte of its
-payload, so a link never buffers more than one frame beyond what it was fed. What an encoder lets through, the decoder takes:
-the caps are checked at both ends, because a head that only the peer finds too large would cost the link.
+Invariants:
+* `FrameDecoder.feed_untrusted` raises only `BadFrame`.
+* It checks a frame's length before buffering the payload, so a link holds at most one frame beyond what it was fed.
+* Encoder and decoder enforce the same caps: a head that only the peer rejects would close the link.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ MAX_ARRAY: Final = 64
 MAX_STR_BYTES: Final = 256
 MAX_DEPTH: Final = 8
 HEAD_COST_BYTES: Final = 256
-"""What a HEAD counts under credit beside its payload: about what an empty message costs in the receiver's memory."""
+"""The credit a HEAD costs on top of its payload: about the memory of an empty message at the receiver."""
 
 _PREFIX: Final = struct.Struct(">IBI")
 _U32: Final = struct.Struct(">I")
@@ -68,7 +67,7 @@ class Data(Struct, frozen=True):
 
 
 class Fin(Struct, frozen=True):
-    """No more messages from this side."""
+    """Half-closes a stream."""
 
     stream: int
 
@@ -81,7 +80,7 @@ class Window(Struct, frozen=True):
 
 
 class Cancel(Struct, frozen=True):
-    """Stop: nobody reads this stream any more."""
+    """Cancels a stream: the sender no longer reads it."""
 
     stream: int
 
@@ -138,7 +137,7 @@ _T = TypeVar("_T")
 
 
 def cost_bytes(frame: Head | Data) -> int:
-    """What a frame takes from its stream's credit, the same at both ends."""
+    """Return a frame's cost in credit, the same at both ends."""
     return len(frame.payload) if isinstance(frame, Data) else len(frame.packed) + HEAD_COST_BYTES
 
 
@@ -235,7 +234,7 @@ def _check_caps(value: Any, depth: int = MAX_DEPTH) -> None:
 
 
 class FrameDecoder:
-    """Bytes in, frames out, at any split. After a BadFrame it takes nothing more."""
+    """An incremental frame decoder. After a BadFrame it rejects all input."""
 
     __slots__ = ("_broken", "_rest")
 

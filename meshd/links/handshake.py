@@ -1,8 +1,11 @@
-"""Who may be at the other end of a connection: TLS, the hello, the block list, the owner's objections.
+"""The link handshake: mutual TLS, the hello exchange, the block list and the ``on_hello`` check.
 
-Invariants: nobody gets past without a proven (TLS) or at least claimed (plain) node id that is not barred, not our own, and the
-one expected; a dialler says nothing of itself before the other end has proved to be whom it dialled. Without a mesh key
-connections are plain: the caller keeps them on loopback or was told to. Deadlines are the caller's.
+Invariants:
+* A peer needs a node id, proven (TLS) or claimed (plain). The id must be the expected one, not blocked and not our own.
+* A dialler sends its hello only after the peer has proved the dialled identity.
+
+Without a mesh key, connections are plain; the caller keeps them on loopback unless configured otherwise. The caller sets
+deadlines.
 """
 
 from __future__ import annotations
@@ -27,13 +30,10 @@ from meshd.links.transport import TlsTransport, http_refusal
 from meshd.vocabulary import Endpoint, NodeId, is_node_id
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
-# Mutual TLS 1.3 between members, from the standard library.
+# Mutual TLS 1.3 proves membership (the certificate chains to a CA of our key ring) and identity (its key hashes to the node id).
 #
-# Owns the contexts and what a failed handshake means in words. A handshake proves membership (the certificate chains to an
-# authority of our ring) and identity (its key hashes to the node id); who may be that peer is the pool's business.
-#
-# Rotation: the leaf shown is signed under the ring's first key, certificates under any key of the ring are accepted. Contexts
-# are built once per ring; open links outlive a change of the ring, because dropping a key is about who may come in next.
+# Key rotation: our leaf is signed under the ring's first key, and certificates under any of its keys are accepted. Contexts are
+# built once per ring. Open links outlive a ring change: dropping a key affects only new connections.
 #
 # Session tickets are off: links stay open, and a resumed session would skip the certificates.
 
@@ -58,7 +58,7 @@ class LinkTls:
         self._server.num_tickets = 0
 
     def wrap(self, stream: trio.SocketStream, *, dialler: bool) -> TlsTransport:
-        """The stream under TLS, not yet shaken hands."""
+        """Wrap the stream in TLS; no handshake yet."""
         return TlsTransport(stream, self._client if dialler else self._server, server_side=not dialler)
 
 
@@ -76,7 +76,7 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
 
 
 async def prove(stream: TlsTransport) -> NodeId:
-    """Shake hands; the node id the peer proved. Raises WrongPeer, LinkLost."""
+    """Run the TLS handshake and return the peer's proven node id. Raises WrongPeer, LinkLost."""
     try:
         await stream.do_handshake()
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -88,7 +88,7 @@ async def prove(stream: TlsTransport) -> NodeId:
 
 
 def explain(error: BaseException) -> MeshdError:
-    """What a broken connection means."""
+    """Translate a connection error into WrongPeer or LinkLost."""
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, ssl.SSLError):
         cause = cause.__cause__
@@ -103,10 +103,8 @@ def explain(error: BaseException) -> MeshdError:
 
 
 # --- the hello --------------------------------------------------------------------------------------------------------
-# The first exchange on a connection: who is there. Afterwards the connection is a link.
-#
-# The dialler opens stream 1 with a ``hello`` message, the acceptor answers on it; either may refuse with an error instead. Runs
-# on the bare stream, before the link's tasks: the caller sets the deadline. Events that came with the answer are handed on.
+# The dialler opens stream 1 with a ``hello`` message, and the acceptor answers on it. Either may refuse with an error. This runs
+# on the bare stream, before the link's tasks start. Events that arrive with the answer are passed to the link.
 
 KIND: Final = "hello"
 READ_BYTES: Final = 64 << 10
@@ -154,7 +152,7 @@ class Greeting:
         await self._flush()
 
     async def refuse(self, error: MeshdError) -> None:
-        """Say why not. Raises LinkLost."""
+        """Reject the peer with ``error``. Raises LinkLost."""
         self.mux.fail(self._id, error)
         await self._flush()
 
@@ -224,7 +222,7 @@ ITSELF: Final = "that is this node itself"
 
 @dataclass(frozen=True, slots=True)
 class Guest:
-    """A greeted connection: who, what it said, what it is for, and the state its link goes on with."""
+    """A connection after the handshake: peer id, hello, role, and the state its link starts from."""
 
     node_id: NodeId
     hello: Hello
@@ -234,7 +232,7 @@ class Guest:
 
 
 class LinkHandshake:
-    """``security`` may be replaced at any time: it counts for the next connection."""
+    """Authenticates connections. ``security`` may be replaced at any time and applies to the next one."""
 
     def __init__(
         self,
@@ -252,7 +250,7 @@ class LinkHandshake:
         self._barred = barred
 
     async def welcome(self, transport: trio.SocketStream) -> Guest:
-        """Greet a connection that came in. Raises LinkLost, WrongPeer, BadFrame, and what ``on_hello`` objects."""
+        """Handshake on an inbound connection. Raises LinkLost, WrongPeer, BadFrame, or the error of ``on_hello``."""
         source = Endpoint(endpoint_of(transport.socket.getpeername()).host, 0)
         stream, proven = await self._secure(transport, dialler=False)
         greeting = Greeting(stream, dialler=False)
@@ -269,7 +267,7 @@ class LinkHandshake:
         return Guest(node_id, theirs, BULK if theirs.get("role") == BULK else MAIN, stream, greeting)
 
     async def call(self, transport: trio.SocketStream, endpoint: Endpoint, expect: NodeId | None, role: str) -> Guest:
-        """Greet a connection we made. Raises LinkLost, WrongPeer, and what ``on_hello`` objects."""
+        """Handshake on an outbound connection. Raises LinkLost, WrongPeer, or the error of ``on_hello``."""
         stream, proven = await self._secure(transport, dialler=True)
         if proven not in (None, self.node_id):
             self.admit(proven, expect)
@@ -283,7 +281,7 @@ class LinkHandshake:
         return Guest(self._check(theirs, proven, expect, endpoint), theirs, role, stream, greeting)
 
     def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
-        """Raises WrongPeer for a node that may not be our peer, or not here."""
+        """Raise WrongPeer if the id is our own, blocked or unexpected."""
         if node_id == self.node_id:
             raise WrongPeer(ITSELF)
         if node_id in self._barred:
@@ -305,7 +303,7 @@ class LinkHandshake:
         if proven is not None and claimed != proven:
             raise WrongPeer(f"{proven[:8]} says it is {claimed[:8]}")
         if claimed == self.node_id:
-            self._on_hello(claimed, theirs, source)  # ourselves, or a cloned disk: the owner can tell by the boot
+            self._on_hello(claimed, theirs, source)  # this node or a cloned disk: the callback compares boot ids
         self.admit(claimed, expect)
         self._on_hello(claimed, theirs, source)
         return claimed

@@ -1,10 +1,10 @@
-"""What travels between peers, and between a daemon and its engine worker: messages on streams of one link.
+"""The link interface: messages on multiplexed streams, between peers or between a daemon and its engine worker.
 
-A *link* is one framed, multiplexed, ordered byte stream to a peer (TLS over TCP, a plain loopback socket, or a socketpair).
-A *stream* is one ordered exchange on it, both ways, with its own credit. A *message* is a small header map and a body of raw
-bytes (tensor rows, ids, file parts), sent as a HEAD frame and DATA frames. The frame codec is in `frame.py`.
+A *link* is one framed, ordered byte stream to a peer (TLS over TCP, a plain loopback socket, or a socketpair).
+A *stream* is one ordered, bidirectional exchange on it, with its own credit.
+A *message* is a small header map and a raw body (tensor rows, ids, file parts), sent as HEAD and DATA frames (`frame.py`).
 
-This file is the contract; `peer_link.py` implements it for trio, `inference/worker` for a thread, tests with fakes.
+`link.py` implements this for trio, `inference/worker` for a thread, and tests with fakes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Stream(Protocol):
         ...
 
     def offer(self, message: Message) -> bool:
-        """Send at once if that needs no waiting; False if it does, or cannot be: then `send` waits, or says why not."""
+        """Send without blocking. On False, call `send`, which waits or raises the reason."""
         ...
 
     async def receive(self) -> Message | None:
@@ -42,16 +42,18 @@ class Stream(Protocol):
         ...
 
     async def listen(self, take: Callable[[Message], None]) -> None:
-        """Hand every message to ``take`` as it comes, without a task's turn between; returns after the peer's END. Raises as
-        `receive`, and what ``take`` raises. It is the last to read: once it is over, cancelled too, what comes is dropped."""
+        """Pass each message to ``take`` on arrival, without a task switch, until the peer's END.
+
+        Raises as `receive` or ``take`` does. Once this call ends, even by cancellation, further messages are dropped.
+        """
         ...
 
     async def end(self) -> None:
-        """No more from this side."""
+        """Half-close the stream."""
         ...
 
     def cancel(self) -> None:
-        """Tell the peer to stop; forget the stream. Never waits, never fails."""
+        """Send CANCEL and forget the stream. Never waits or fails."""
         ...
 
     def fail(self, error: Exception) -> None:
@@ -87,7 +89,7 @@ class Link(Protocol):
         ...
 
     async def closed(self) -> str:
-        """Wait until the link is gone; why."""
+        """Wait until the link closes; return the reason."""
         ...
 
 
@@ -107,5 +109,5 @@ class Links(Protocol):
         ...
 
     def inbound(self) -> AsyncIterator[tuple[NodeId, Message, Stream]]:
-        """Streams that peers open: who, the first message, the stream."""
+        """Yield (peer, first message, stream) for each stream that a peer opens."""
         ...

@@ -1,16 +1,16 @@
-"""A live link to one peer: the multiplexer on a trio stream.
+"""A link to one peer and its streams: the multiplexer on trio, with keepalive pings and backpressure.
 
-One task reads, one waits for a connection that does not keep up, one pings; `PeerLink.run` supervises them and returns when the
-link is gone, whatever the reason. What is queued is written within `flush`, by whoever queued it, for as long as the transport
-takes it; then the waiting task goes on. Only whole frames are handed to the transport and it alone keeps what is left of one,
-so a cancelled caller never tears a frame: `send` queues whole messages and waits only for room.
+`PeerLink.run` supervises a reader, a writer and a pinger, and returns when the link closes for any reason. The task that queues
+data writes it in `flush`; the writer takes over when the transport is full. The transport gets only whole frames and buffers any
+remainder, so cancellation never tears a frame. `send` queues whole messages and waits only for space.
 
-Liveness here is about the connection: a link closes itself when its pings stay unanswered for `LinkTiming`'s silence. Whoever
-waits for an answer judges much sooner, by `last_heard`. A peer's own pings say nothing of what reaches it, so only what else it
-sends counts as heard: one that can still speak but hears nothing is silent. Silence is counted in pings sent, none for more than
-its interval, and not in time passed, so a device that was suspended does not close its links on waking. What was borne while
-nobody watched does not count against whoever begins to. Long before that a link is `stuck`: one that is watched then says so
-(``when_stuck``), so that a new connection can be tried beside it while those who wait still have time.
+Liveness:
+* The link closes when pings stay unanswered for the timeout in `LinkTiming`. Callers judge much sooner, by `last_heard`.
+* The peer's own pings do not count as heard: it may be able to send but not receive.
+* Silence is counted in pings sent, at most one interval each, so a suspended device keeps its links on waking.
+* Silence from before a watch began does not count towards its timeout.
+* A link is `stuck` long before it times out. If watched, it calls ``when_stuck``, so that a new connection can be tried while
+  callers still have time.
 """
 
 from __future__ import annotations
@@ -43,13 +43,11 @@ from meshd.links.transport import READ_BYTES, ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
 
 # --- streams ----------------------------------------------------------------------------------------------------------
-# One exchange on a `PeerLink`: what a caller or a handler holds in its hands.
-#
-# Owns the messages that arrived and were not read, and how the exchange ended. All of its sending goes through the link's
-# multiplexer, so leaving a stream in any way, cancellation included, tears nothing and is told to the peer.
+# A stream owns its unread messages and its end state. It sends only through the multiplexer, so leaving it in any way, including
+# cancellation, tears no frame and notifies the peer.
 
 SEND_AHEAD_BYTES: Final = 256 << 10
-"""A stream takes another message while less than this waits to be written."""
+"""Backpressure: a stream accepts another message while less than this is queued."""
 
 
 class Carrier(Protocol):
@@ -63,11 +61,11 @@ class Carrier(Protocol):
 
     @property
     def room(self) -> trio.lowlevel.ParkingLot:
-        """Where senders wait while their stream has enough queued."""
+        """Where senders wait under backpressure."""
         ...
 
     def flush(self) -> None:
-        """Write what may go, as far as the transport takes it."""
+        """Write sendable frames until the transport is full."""
         ...
 
     def prune(self) -> None:
@@ -112,7 +110,7 @@ class PeerStream:
         return self._link.peer
 
     def first(self) -> Message | None:
-        """The message that opened a peer's stream, once; None when the stream broke before anybody looked."""
+        """Return the message that opened an inbound stream, once; None if the stream broke first."""
         first, self._first = self._first, None
         return self._read(first) if first is not None else None
 
@@ -151,7 +149,7 @@ class PeerStream:
         failures: list[Exception] = []
 
         def guarded(message: Message) -> None:
-            """Called by the link's reader, which serves other streams too: a failure belongs to who listens."""
+            """Keep errors for the listener: this runs in the link's reader, which serves other streams too."""
             try:
                 take(message)
             except Exception as error:  # noqa: BLE001  # raised below
@@ -177,8 +175,10 @@ class PeerStream:
             self._link.flush()
 
     def tell(self, answer: Callable[[Message | MeshdError | None], None]) -> None:
-        """Instead of `receive`, for a stream that was just opened: ``answer`` gets what comes first, once. A message, the peer's
-        end (None), or why nothing will come; not what this side does itself."""
+        """Register a one-shot callback on a new stream, instead of `receive`.
+
+        ``answer`` gets the first message, None for the peer's END, or an error. Local actions do not trigger it.
+        """
         self._answer = answer
 
     async def end(self) -> None:
@@ -207,11 +207,11 @@ class PeerStream:
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._sent_end and (self._ended or self._accepted):
-            self._leave()  # what is queued still goes; whoever serves a stream owes it no more reading
+            self._leave()  # queued data is still sent; the accepting side need not read on
         else:
             self.cancel()
 
-    # --- what the link tells it ---------------------------------------------------------------------------------------
+    # --- called by the link -------------------------------------------------------------------------------------------
 
     def arrive(self, inbound: Inbound) -> None:
         """A message came."""
@@ -232,7 +232,7 @@ class PeerStream:
         self._arrived.unpark_all()
 
     def break_off(self, error: MeshdError) -> None:
-        """No more from either side. The first error stays."""
+        """Abort both directions. The first error wins."""
         if self._error is None:
             self._error = error
             self._give(error)
@@ -245,7 +245,7 @@ class PeerStream:
             answer(what)
 
     def _read_no_more(self) -> None:
-        """What came and what comes goes back to the link's budget, or the peer could not even bring its end."""
+        """Discard unread and future messages. Their credit is returned, or the peer could not even send END."""
         self._deaf = True
         for inbound in (*self._inbox, *([self._first] if self._first else ())):
             self._link.mux.consumed(self.id, inbound)
@@ -253,7 +253,7 @@ class PeerStream:
         self._first = None
 
     def _leave(self) -> None:
-        """Nothing more of this stream is wanted here; what is queued still goes."""
+        """Abandon the stream; queued data is still sent."""
         self._answer = None
         self._read_no_more()
         self.break_off(StreamCancelled("this side left the stream"))
@@ -277,8 +277,11 @@ PINGS_KEPT: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class LinkTiming:
-    """How often to ping, while watched and while idle, how late a pong makes a link stuck (two lost segments in a row, by TCP's
-    least time-outs of 0.2 and 0.4 s), and how long to bear silence: while watched, and in all."""
+    """Keepalive intervals and timeouts, for watched and idle links.
+
+    The stuck limit allows two lost segments in a row (TCP's minimum timeouts: 0.2 and 0.4 s). ``idle_silence_s`` bounds total
+    silence.
+    """
 
     watched_ping_s: float = 0.25
     idle_ping_s: float = 2.0
@@ -352,18 +355,20 @@ class PeerLink:
         return self._reason is None and self._goaway is None
 
     def stuck(self, now: float) -> bool:
-        """True when a ping is long overdue and nothing else came meanwhile. A connection that was cut waits for its next
-        retransmission, which after a cut of seconds is seconds away; a new one has no such past."""
+        """True when a ping is long overdue and nothing else has arrived.
+
+        After an outage of seconds, TCP's next retransmission is seconds away. A new connection has no such backoff.
+        """
         limit_s = self._timing.watched_stuck_s if self._watchers else self._timing.idle_stuck_s
         return self.usable and self._overdue_s(now) > limit_s
 
     def answers(self, now: float) -> bool:
-        """True until a ping is overdue. Sends one at once, so whoever asks again soon knows."""
+        """True until a ping is overdue. Also sends a ping, so that the next call has fresh evidence."""
         self._hurry.unpark_all()
         return self.usable and self._overdue_s(now) <= self._timing.watched_stuck_s
 
     def _overdue_s(self, now: float) -> float:
-        """For how long the oldest ping without an answer has waited with nothing else heard."""
+        """Return how long the oldest unanswered ping has waited in silence."""
         return now - max(min(self._sent_at.values(), default=now), self._last_heard)
 
     @property
@@ -386,15 +391,17 @@ class PeerLink:
             self._watchers -= 1
 
     async def open(self, first: Message, *, bulk: bool = False, last: bool = False) -> PeerStream:
-        """``last``: nothing follows from this side, so that message and end travel together. Raises LinkLost, Busy (too many
-        streams), ValueError (a message above a cap)."""
+        """Open a stream. With ``last``, END is sent together with the message.
+
+        Raises LinkLost, Busy (too many streams), ValueError (a message above a cap).
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         if bulk and self.bulk_link is not None:
             return await (await self.bulk_link()).open(first, last=last)
         return self.start(first, last=last)
 
     def start(self, first: Message, *, last: bool = False) -> PeerStream:
-        """`open` on this very connection, without a task's turn. Raises as it does."""
+        """Synchronous `open` on this connection. Raises the same errors."""
         self.check()
         stream = PeerStream(self, self.mux.open(first), None)
         self._streams[stream.id] = stream
@@ -414,7 +421,7 @@ class PeerLink:
             self._scope.cancel()
 
     async def drain(self, reason: str, *, grace_s: float) -> None:
-        """Say GOAWAY, let running streams finish for ``grace_s``, and close."""
+        """Send GOAWAY, give running streams ``grace_s`` to finish, and close."""
         self.mux.goaway(reason)
         self._goaway = self._goaway or reason
         self.flush()
@@ -471,7 +478,7 @@ class PeerLink:
             self.close(self._goaway or "reset")
 
     async def _write(self) -> None:
-        """Wait for the transport where it took less than it was given."""
+        """Drain the transport after partial writes."""
         try:
             while True:
                 while self._transport.pending:
@@ -492,12 +499,12 @@ class PeerLink:
                 await self._hurry.park()
             now = trio.current_time()
             self._bear(min(interval_s, now - asked_at), watched=watched)
-            paused = now - asked_at >= 2 * interval_s  # this process: what came meanwhile is not read yet
+            paused = now - asked_at >= 2 * interval_s  # this process stalled: input may be unread
             if self._watchers and not paused and self.stuck(now):
                 self.when_stuck()
 
     def _bear(self, silence_s: float, *, watched: bool) -> None:
-        """So long after a ping nothing came, as far as is known here: too long, and the link is closed."""
+        """Add ``silence_s`` to the silence counters; close the link on timeout."""
         timing = self._timing
         self._silence_s += silence_s
         self._watched_silence_s += silence_s if watched else 0.0
@@ -508,12 +515,12 @@ class PeerLink:
         self._nonce += 1
         self._sent_at[self._nonce] = trio.current_time()
         if len(self._sent_at) > PINGS_KEPT:
-            del self._sent_at[self._nonce - 1]  # never the oldest: by that `stuck` tells
+            del self._sent_at[self._nonce - 1]  # keep the oldest: `stuck` uses it
         self.mux.ping(self._nonce)
         self.flush()
 
     def flush(self) -> None:
-        """Write what may go, as far as the transport takes it."""
+        """Write sendable frames until the transport is full."""
         if self.mux.has_output and self._reason is None:
             self._push()
             self.prune()
@@ -561,7 +568,7 @@ class PeerLink:
             case GoingAway(reason):
                 self._goaway = reason
             case _:
-                pass  # news of a stream that nobody here holds
+                pass  # event for an unknown stream
 
     def _ponged(self, nonce: int, state: Mapping[str, Any]) -> None:
         sent_at = self._sent_at.get(nonce)
@@ -579,4 +586,4 @@ class PeerLink:
 
 
 def _nothing() -> None:
-    """Nobody replaces this connection."""
+    """The default ``when_stuck``."""

@@ -1,12 +1,13 @@
-"""Both ends of a link as one state machine without I/O: bytes in, events out; messages in, bytes out.
+"""Stream multiplexing, flow control and reassembly: a sans-I/O state machine for either end of a link.
 
-Owns streams, credit and the order of frames. Knows no socket, clock, task or thread: a trio link drives it from its loop
-(`peer_link.py`), an engine worker from a reader thread under its own lock.
+A trio link drives it from its loop (`link.py`), an engine worker from a reader thread under its own lock.
 
-Invariants: the dialler opens odd stream ids, the acceptor even ones, each in rising order; a stream's messages arrive whole
-and in order; what a peer can make this end keep is bounded (streams, unread bytes, answers it does not fetch). Frames of a
-stream that is already closed here are ignored: the peer could not know yet. Anything else out of place is BadFrame, and the
-link should be closed.
+Invariants:
+* The dialler opens odd stream ids and the acceptor even ones, each in rising order.
+* A stream's messages arrive whole and in order.
+* The state a peer can create is bounded: streams, unread bytes, unsent replies.
+* Frames for a locally closed stream are ignored, because the peer may not know yet. Any other misplaced frame raises BadFrame,
+  and the link should be closed.
 """
 
 from __future__ import annotations
@@ -44,13 +45,10 @@ from meshd.links.frame import (
 from meshd.links.interface import Message
 
 # --- flow control -----------------------------------------------------------------------------------------------------
-# Credit and order of what a link sends: windows per stream, and which frame goes next.
-#
-# Pure and unlocked: a trio link uses it from its loop, an engine worker under its own lock. Knows frames, not sockets.
-#
-# Invariants: no stream sends more than it was granted; frames of one stream leave in the order they came; link-wide frames and
-# WINDOW go first, then small frames (a decode step), then bulk in turns of one frame per stream, and bulk gets every
-# `BULK_EVERY`-th turn however many small frames wait.
+# Credit-based: no stream sends more than it was granted, and its frames leave in order. Priority:
+# 1. Link-wide frames and WINDOW.
+# 2. Small frames (a decode step).
+# 3. Bulk, round-robin by stream. Bulk gets every `BULK_EVERY`-th turn however many small frames wait.
 
 STREAM_WINDOW_BYTES: Final = 1 << 20
 """Credit of a new stream, each way: 1 MiB keeps 100 Mbit full up to an 80 ms round trip."""
@@ -62,7 +60,7 @@ BULK_EVERY: Final = 8
 
 
 class SendWindow:
-    """What one stream may still send."""
+    """A stream's send credit."""
 
     __slots__ = ("credit_bytes",)
 
@@ -77,14 +75,14 @@ class SendWindow:
         self.credit_bytes -= cost
 
     def grant(self, credit: int) -> None:
-        """The peer's WINDOW. Raises BadFrame when the sum is beyond reason."""
+        """Add credit from a WINDOW. Raises BadFrame above `MAX_CREDIT_BYTES`."""
         if self.credit_bytes + credit > MAX_CREDIT_BYTES:
             raise BadFrame(f"a WINDOW that raises the credit to {self.credit_bytes + credit}")
         self.credit_bytes += credit
 
 
 class ReceiveWindow:
-    """What the peer may still send on one stream, and what was consumed but not yet told."""
+    """A stream's receive window: the peer's credit, and consumed bytes not yet credited back."""
 
     __slots__ = ("_consumed_bytes", "_left_bytes", "_size_bytes")
 
@@ -100,7 +98,7 @@ class ReceiveWindow:
         self._left_bytes -= cost
 
     def consume(self, cost: int) -> int:
-        """``cost`` has been read; the credit to send in a WINDOW now (0: not worth a frame yet)."""
+        """Record ``cost`` as read. Returns the credit for a WINDOW, or 0 if too little for a frame."""
         self._consumed_bytes += cost
         if self._consumed_bytes * 2 < self._size_bytes:
             return 0
@@ -110,7 +108,7 @@ class ReceiveWindow:
 
 
 class _Lane:
-    """What one stream has to send."""
+    """One stream's send queue."""
 
     __slots__ = ("frames", "queued_bytes", "window")
 
@@ -128,7 +126,7 @@ class _Lane:
 
 
 class Outbox:
-    """Frames waiting to be written, and which is next."""
+    """The priority queue of outgoing frames."""
 
     __slots__ = ("_bulk", "_control", "_lanes", "_small", "_small_run")
 
@@ -149,7 +147,7 @@ class Outbox:
         self._unlist(stream)
 
     def control(self, frame: Ping | Pong | Goaway | Window | Cancel | Err) -> None:
-        """A frame that waits for no credit and no other frame."""
+        """Queue a control frame, which bypasses credit and stream queues."""
         self._control.append(frame)
 
     def push(self, frame: Head | Data | Fin | Err) -> None:
@@ -162,7 +160,7 @@ class Outbox:
             self._list(frame.stream, lane)
 
     def grant(self, stream: int, credit: int) -> None:
-        """The peer's WINDOW; for a stream that is gone it means nothing. Raises BadFrame."""
+        """Apply a WINDOW, unless the stream is gone. Raises BadFrame."""
         lane = self._lanes.get(stream)
         if lane is not None:
             lane.window.grant(credit)
@@ -170,13 +168,13 @@ class Outbox:
                 self._list(stream, lane)
 
     def queued_bytes(self, stream: int) -> int:
-        """What a stream has waiting, by cost; 0 for a stream that is gone."""
+        """Return the cost of a stream's queued frames; 0 if it is gone."""
         lane = self._lanes.get(stream)
         return lane.queued_bytes if lane else 0
 
     @property
     def control_waiting(self) -> int:
-        """How many link-wide frames wait: what a peer that asks and never reads would make grow."""
+        """The number of queued control frames. It grows if a peer sends but never reads."""
         return len(self._control)
 
     def __bool__(self) -> bool:
@@ -217,15 +215,15 @@ class Outbox:
 
 
 # --- reassembly -------------------------------------------------------------------------------------------------------
-# HEAD and DATA frames of one stream become messages.
-#
-# Pure. Owns the order within a stream (a HEAD, exactly its DATA, the next HEAD or END) and which part of a message's credit
-# goes back to the sender at once and which when somebody has read it. A body is kept as it arrives, never allocated by its
-# declared size.
+# Enforces the order within a stream: a HEAD, exactly its DATA, then the next HEAD or END. Part of a message's credit returns at
+# once, the rest when it is read. A body grows as it arrives and is never allocated by its declared size.
 
 HELD_BYTES: Final = STREAM_WINDOW_BYTES // 4
-"""A message withholds at most this much credit until it is read. A quarter: with less than half a window consumed but not
-yet told to the sender, the rest still takes the longest frame, so a long body never waits for its own reader."""
+"""The most credit that an unread message withholds.
+
+Less than half a window awaits a WINDOW frame, so the last quarter still fits the longest frame. A long body therefore never waits
+for its own reader.
+"""
 
 
 class Inbound(Struct, frozen=True):
@@ -341,7 +339,7 @@ class GoingAway(Struct, frozen=True):
     reason: str
 
 
-# A stream can end (Ended, Failed, Cancelled) before its first message is whole: then it was never Opened.
+# A stream can end (Ended, StreamFailed, Cancelled) before its first message is complete, and so without StreamOpened.
 Event = StreamOpened | Arrived | Ended | StreamFailed | Cancelled | Pinged | Ponged | GoingAway
 
 
@@ -407,7 +405,7 @@ class Multiplexer:
                 self._outbox.push(frame)
 
     def end(self, stream: int) -> None:
-        """No more from this side; what is queued still goes."""
+        """Half-close the stream; queued frames are still sent."""
         if self._sends(stream):
             self._streams[stream].sending = False
             self._outbox.push(Fin(stream))
@@ -423,7 +421,7 @@ class Multiplexer:
             self.cancel(stream)
 
     def cancel(self, stream: int) -> None:
-        """Break the stream off: nothing queued goes, the peer is told. A message on the wire is never torn in a frame."""
+        """Abort the stream: drop queued frames and notify the peer. Never tears a frame."""
         state = self._streams.get(stream)
         if state is not None:
             self._forget(stream)
@@ -434,7 +432,7 @@ class Multiplexer:
         self._outbox.control(Ping(nonce))
 
     def pong(self, nonce: int, state: Mapping[str, Any]) -> None:
-        """Answer a ping. Raises ValueError for a state that may not travel, at once rather than in the writer."""
+        """Answer a ping. An unsendable state raises ValueError here rather than in the writer."""
         pong = Pong(nonce, state)
         encode(pong)
         self._outbox.control(pong)
@@ -489,7 +487,7 @@ class Multiplexer:
     # --- what the peer sends ------------------------------------------------------------------------------------------
 
     def receive_untrusted(self, data: bytes | bytearray | memoryview) -> list[Event]:
-        """What ``data`` means. Raises only BadFrame: close the link."""
+        """Decode ``data`` into events. Raises only BadFrame; the caller then closes the link."""
         events: list[Event] = []
         for frame in self._decoder.feed_untrusted(data):
             event = self._take_untrusted(frame)
@@ -500,7 +498,7 @@ class Multiplexer:
         return events
 
     def consumed(self, stream: int, inbound: Inbound) -> None:
-        """The message has been read, or will never be. Call it once for each `Inbound`, also when the stream is gone."""
+        """Release a read or discarded message. Call once per `Inbound`, even if the stream is gone."""
         self._unread_bytes -= inbound.reserved_bytes
         state = self._streams.get(stream)
         if state is not None and state.receiving:

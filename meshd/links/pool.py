@@ -1,12 +1,11 @@
-"""Every link of this node: who may come in, whom to dial, which connection carries what.
+"""The connection pool: listens, dials with backoff, and picks the connection for each stream.
 
-Implements `meshd.links.interface.Links`. Owns listening, dialling and the pairs' connections; who may be at the other end is the
-`LinkHandshake`'s business. Knows members only through callbacks (addresses, hello, what was heard), and nothing of what streams
-carry.
+Implements `meshd.links.interface.Links`. It knows members only through callbacks, and nothing of stream contents.
 
-Invariants: every connection was greeted by the doorkeeper; nobody holds a greeting slot longer than `PoolSettings.greet_s`;
-connections are bounded; a pair may have several (both dialled at once), the newest carries new streams; a hello of another run
-(its ``boot`` differs) closes what is left of the old one; so does one that answers while the old one is stuck.
+Invariants:
+* Every connection has passed `LinkHandshake`. No handshake holds a slot longer than `PoolSettings.greet_s`.
+* Connections are bounded. A pair may have several (both dialled at once); the newest carries new streams.
+* A new connection closes those of another run (``boot`` differs) and those that are stuck.
 """
 
 from __future__ import annotations
@@ -28,10 +27,7 @@ from meshd.links.link import LinkTiming, PeerLink, PeerStream
 from meshd.vocabulary import Endpoint, NodeId
 
 # --- backoff ----------------------------------------------------------------------------------------------------------
-# When to dial a peer again: back-off per node, forgotten as soon as the node is heard of.
-#
-# Pure. A node that was just seen (an inbound link, a datagram, a new address) is dialled at once, however often it failed
-# before: a back-off must not outlive the outage.
+# Exponential backoff per node. An inbound link, a datagram or a new address resets it: it must not outlive the outage.
 
 FIRST_S: Final = 0.25
 LONGEST_S: Final = 8.0
@@ -71,7 +67,7 @@ class Backoff:
             del self._failures[next(iter(self._failures))]
 
     def heard(self, node_id: NodeId) -> None:
-        """The node lives: dial it whenever wanted."""
+        """Reset the node's backoff."""
         self._failures.pop(node_id, None)
 
 
@@ -115,12 +111,12 @@ async def listen(endpoint: Endpoint) -> list[trio.SocketListener]:
 
 
 def bound(listeners: Sequence[trio.SocketListener]) -> list[Endpoint]:
-    """Where they listen, ports resolved."""
+    """Return the bound endpoints, ports resolved."""
     return [endpoint_of(listener.socket.getsockname()) for listener in listeners]
 
 
 class LinkPool:
-    """See the module. `run` must be running for anything else to work."""
+    """All links of this node. Works only while `run` is running."""
 
     def __init__(
         self,
@@ -187,7 +183,7 @@ class LinkPool:
 
     @property
     def peers(self) -> list[NodeId]:
-        """Whom there is a usable link to."""
+        """The peers with a usable link."""
         return [node_id for node_id in self._links if self.live(node_id) is not None]
 
     @property
@@ -196,7 +192,7 @@ class LinkPool:
         return sum(len(links) for pair in self._links.values() for links in pair.values())
 
     def heard(self, node_id: NodeId) -> None:
-        """The node lives: forget its back-off. If its connection does not, as after a cut, it is replaced."""
+        """Reset a live node's backoff, and replace its connection if that is stuck."""
         self._backoff.heard(node_id)
         link = self.live(node_id)
         if link is not None and link.stuck(trio.current_time()):
@@ -241,7 +237,7 @@ class LinkPool:
             self._nursery = None
             self._waiting.close()
 
-    # --- coming in ----------------------------------------------------------------------------------------------------
+    # --- inbound ------------------------------------------------------------------------------------------------------
 
     async def _accept_all(self, listeners: Sequence[trio.SocketListener]) -> None:
         try:
@@ -285,10 +281,10 @@ class LinkPool:
             if not adopted:
                 await trio.aclose_forcefully(stream)
 
-    # --- going out ----------------------------------------------------------------------------------------------------
+    # --- outbound -----------------------------------------------------------------------------------------------------
 
     async def _shared_dial(self, node_id: NodeId, role: str, deadline_s: float) -> None:
-        """Wait for a dial of this node, started by whoever came first. Raises LinkLost, WrongPeer."""
+        """Start a dial of this node, or join the one in progress. Raises LinkLost, WrongPeer."""
         dialling = self._dialling.get((node_id, role))
         if dialling is None:
             addresses = self._may_dial(node_id)
@@ -306,7 +302,7 @@ class LinkPool:
             self._nursery.start_soon(self._freshen, node_id)
 
     async def _freshen(self, node_id: NodeId) -> None:
-        """Try for a new connection beside one that does not answer, for a moment."""
+        """Briefly try to replace a stuck connection."""
         with contextlib.suppress(MeshdError):
             await self._shared_dial(node_id, MAIN, self._settings.fresh_wait_s)
 
@@ -334,7 +330,7 @@ class LinkPool:
     async def _race(
         self, addresses: Sequence[Endpoint], expect: NodeId | None, role: str, deadline_s: float
     ) -> PeerLink:
-        """Try addresses, each with a head start over the next; the first that is greeted wins. Raises LinkLost, WrongPeer."""
+        """Dial with staggered starts (happy eyeballs); the first handshake wins. Raises LinkLost, WrongPeer."""
         won: list[PeerLink] = []
         failures: dict[Endpoint, MeshdError] = {}
         with trio.move_on_after(deadline_s):
@@ -345,7 +341,7 @@ class LinkPool:
                         link = await self._greet_outbound(endpoint, expect, role)
                     except MeshdError as error:
                         failures[endpoint] = error
-                    except Exception as error:  # noqa: BLE001  # what a peer says must not stop the node; logged whole
+                    except Exception as error:  # noqa: BLE001  # a peer's input must not stop the node; logged in full
                         _log.exception("greeting %s failed", endpoint)
                         failures[endpoint] = LinkLost(f"{endpoint}: internal error ({type(error).__name__})")
                     else:
@@ -409,11 +405,11 @@ class LinkPool:
             link.when_stuck = lambda: self._begin_to_freshen(link.peer)
         pair = self._links.setdefault(link.peer, {MAIN: [], BULK: []})
         for other in (*pair[MAIN], *pair[BULK]):
-            if other.run_id != link.run_id:  # its process is gone, though nobody may have told this connection
+            if other.run_id != link.run_id:  # its process is gone, even if the connection looks open
                 other.close("the peer restarted")
         now = trio.current_time()
         for other in (*pair[MAIN], *pair[BULK]):
-            if other.stuck(now):  # whoever waits on it starts again on this one
+            if other.stuck(now):  # its callers retry on the new connection
                 other.close("a newer connection answers")
         links = pair[role]
         links.append(link)
@@ -439,7 +435,7 @@ class LinkPool:
             self._on_lost(link.peer, link.reason or "")
 
     async def _bulk(self, main: PeerLink) -> PeerLink:
-        """The pair's bulk connection, dialled if need be; the main one where that cannot be."""
+        """Return the pair's bulk connection, dialling if needed. Falls back to the main one."""
         link = self._newest(main.peer, BULK)
         if link is None:
             try:

@@ -1,12 +1,10 @@
-"""Byte streams that can be written to without waiting: what a link is driven on.
+"""Transports: byte streams with a non-blocking write, which links run on.
 
-Owns the sending end of a connection: what the kernel takes goes out within `Transport.write`, the rest waits for `drain`. So
-whoever has something to say says it at once, and only a connection that does not keep up needs a task that waits for it.
-Waking a task to write costs more than the write (measured: 40 of 55 us). Knows nothing of frames.
+`Transport.write` sends what the kernel accepts, and `drain` sends the rest. Only a slow connection needs a writer task. Waking a
+task costs more than the write (measured: 40 of 55 us).
 
-Invariants: bytes leave in the order of the writes; a cancelled `drain` loses nothing. One caller reads and one drains. As
-trio's streams, all of them raise BrokenResourceError for a connection that is gone and ClosedResourceError for one that was
-closed here; a TLS error is the cause of the former.
+Bytes leave in write order, and a cancelled `drain` loses nothing. One task reads and one drains. As in trio, a lost connection
+raises BrokenResourceError (with any TLS error as its cause), and a locally closed one ClosedResourceError.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ class Transport(trio.abc.Stream):
 
     @abstractmethod
     def write(self, data: Buffer) -> None:
-        """Take all of ``data`` and send what goes without waiting."""
+        """Send as much as possible without blocking; buffer the rest."""
 
     @property
     @abstractmethod
@@ -116,7 +114,7 @@ class SocketTransport(Transport):
         await self._stream.aclose()
 
     def _descriptor(self) -> int:
-        """Trio's sockets have no calls that do not wait, so the descriptor is used as it is: it is non-blocking."""
+        """Return the raw non-blocking descriptor; trio's sockets offer only async I/O."""
         descriptor = self._socket.fileno()
         if descriptor < 0:
             raise trio.ClosedResourceError("this socket was closed here")
@@ -178,7 +176,7 @@ class TlsTransport(Transport):
         await self._carrier.aclose()
 
     def _decrypt(self, most_bytes: int) -> bytes | None:
-        """What has come of whole records; empty after the peer's end, None when a record is missing."""
+        """Decrypt all complete records. Returns b"" at EOF, None if more input is needed."""
         records: list[bytes] = []
         left = most_bytes
         try:
@@ -235,8 +233,10 @@ class PatientTransport(Transport):
 
 
 class ClosedTransport(Transport):
-    """What a link keeps of a connection that is gone. Errors and their frames may hold a link until cycles are collected; the
-    buffers of TLS, 70 kB a connection, go at once."""
+    """Replaces a closed transport, to free its TLS buffers (70 kB) at once.
+
+    Tracebacks may keep the link itself alive until cycles are collected.
+    """
 
     @property
     def pending(self) -> bool:
