@@ -1,6 +1,6 @@
-"""Membership: who is in the room, what they hold, how they are. No coordinator, no clock that has to agree, no multicast needed.
+"""SWIM gossip: the room's members, their layers and their health. Needs no coordinator, synchronised clocks or multicast.
 
-A daemon makes a `node.GossipService` and hands it sockets, keys and links. Everything that decides is pure and runs in the
+A daemon makes a `service.GossipService` and hands it sockets, keys and links. Everything that decides is pure and runs in the
 simulator of ``tests/sim/gossip_net.py`` as it runs here; ``benchmarks/membership_sim.py`` measures it:
 
 ======================================  ======  ======  ======  ======  ======
@@ -12,7 +12,7 @@ joined, left: seen by all, s            0.1     0.1     0.1     0.1     0.1
 bytes a second and node, with health    300     390     550     790     790
 ======================================  ======  ======  ======  ======  ======
 
-Membership alone costs 235 bytes a second and node in any room. With 10 and 20 % of all packets lost nobody in a room of 20 is
+Membership alone costs 235 bytes a second and node in any room. With 10 and 20 % of all packets lost no node in a room of 20 is
 declared dead in 120 s, with 30 % likewise; over loopback sockets, sealed, the times are the same and a node costs 0.4 % of a
 slow core.
 """

@@ -1,9 +1,8 @@
-"""Which of this device's addresses peers are told.
+"""Selects the addresses that this node advertises.
 
-Per interface, not "the address of the default route": with a VPN up that is the tunnel's, which nobody in the room reaches.
-Loopback, any-address, tunnels and virtual bridges are never told, except that a node bound to one address tells that one. A
-link-local IPv4 address is told where there is no other: two devices on one cable, or a network without DHCP. Where a packet of
-ours comes from is what a peer tries first anyway (``Member.source``); these are the others.
+Selection is per interface: with a VPN up, the default route's address is the tunnel's, which peers cannot reach. Loopback,
+wildcard, tunnel and virtual bridge addresses are skipped, but a node bound to one address advertises it. Link-local IPv4 is the
+last resort (a direct cable, or no DHCP). Peers try our packets' source address (``Member.source``) before any of these.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class Interface:
 
 
 def interfaces() -> list[Interface]:
-    """What the system has now. Raises OSError."""
+    """List the current interfaces. Raises OSError."""
     try:
         adapters = list(ifaddr.get_adapters())
     except AssertionError as error:  # ifaddr 0.2 for an address without a netmask
@@ -68,7 +67,7 @@ def _flags(name: str) -> int:
 
 
 def _read(name: str, file: str) -> str:
-    """What Linux says of an interface; "" where it does not."""
+    """Read an interface's sysfs attribute; "" if unavailable."""
     try:
         return (_INTERFACES / name.partition(":")[0] / file).read_text(encoding="ascii").strip()
     except OSError:
@@ -76,7 +75,7 @@ def _read(name: str, file: str) -> str:
 
 
 def advertised(bound: Endpoint, advertise: Endpoint | None, present: Iterable[Interface]) -> tuple[Endpoint, ...]:
-    """What to tell, best first: ``--advertise`` alone, the one address bound, or those of the interfaces."""
+    """Return the addresses to advertise, best first: ``--advertise``, else the bound one, else the interfaces'."""
     if advertise is not None:
         return (Endpoint(advertise.host, advertise.port or bound.port),)
     wildcard = _wildcard_version(bound.host)
@@ -97,7 +96,7 @@ def advertised(bound: Endpoint, advertise: Endpoint | None, present: Iterable[In
 
 
 def advertised_http(bound: Endpoint, advertise: Endpoint | None) -> Endpoint:
-    """The HTTP address to tell: ``--advertise-http``, or the one bound. One that stands for any is reached where links are."""
+    """Return ``--advertise-http``, or the bound HTTP address. For a wildcard, peers use the link's host."""
     return bound if advertise is None else Endpoint(advertise.host, advertise.port or bound.port)
 
 

@@ -1,15 +1,12 @@
-"""The gossip core: who is in the room, how they stand, and what is to be sent next. Pure.
+"""The sans-I/O core of SWIM gossip: tracks membership and decides what to send.
 
-``receive``, ``tick`` and the reports return effects; ``deadline()`` says when to call ``tick``; ``now`` is monotonic seconds.
-It joins the parts: `roster` (beliefs), `owner` (our own word), `detector` or `window` (probes), `spreading` and `pushpull`
-(news), `asking` (what is missing), `defence` (accusations between two), `guard` (whose fault is silence), `seeking` (whom to
-try). It knows no socket, clock, key or link.
+``receive``, ``tick`` and the reports return effects. Call ``tick`` at ``deadline()``. ``now`` is monotonic seconds. The core
+composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation` and `seeds` over one `state`.
 
-What counts as what:
-
-* only a packet of a member itself, or traffic its link answered (`heard`), says when it was last heard;
-* only its own signed statement lifts an accusation; whoever hears from somebody accused tells it so, and it answers;
-* addresses are hints, a sealed datagram's sender is a fact.
+Rules of evidence:
+* Only a member's own packet, or an answer on its link (`heard`), updates its last-heard time.
+* Only its own signed statement lifts an accusation. A node that hears from the accused sends it the accusation to refute.
+* Addresses are hints; a sealed datagram's sender is a fact.
 """
 
 from __future__ import annotations
@@ -49,28 +46,28 @@ class GossipCore:
         self.settings = settings
         self.node_id = advert.node_id
         self._room = GossipState(advert.node_id, settings, rng, now)
-        self._owner = LocalAdvert(self._room, advert, sign, now)
+        self._local = LocalAdvert(self._room, advert, sign, now)
         self._detector: SwimDetector | WindowDetector
-        self._roster = MemberTable(self._room, verify, joined=self._joined, accused=self._accused)
+        self._table = MemberTable(self._room, verify, joined=self._joined, accused=self._accused)
         if settings.detector == "swim":
             self._detector = SwimDetector(self._room, self._accuse)
         else:
-            self._detector = WindowDetector(self._room, self._roster.judged)
-        self._pushpull = PushPull(self._room, self._owner, self._roster, verify)
-        self._asking = AdvertRequests(self._room)
-        self._defence = Refutation(self._room, self._owner)
-        self._seeker = SeedDialer(self._room, self._defence)
+            self._detector = WindowDetector(self._room, self._table.judged)
+        self._pushpull = PushPull(self._room, self._local, self._table, verify)
+        self._requests = AdvertRequests(self._room)
+        self._refutation = Refutation(self._room, self._local)
+        self._dialer = SeedDialer(self._room, self._refutation)
         self._spreader = Spreader(self._room)
         self._health = Health()
         self._detector.start(now)
-        self._seeker.start(now)
+        self._dialer.start(now)
         self._room.timers.set(("push-pull", None), now + settings.push_pull_s * (0.5 + rng.random()))
         self._room.guard.expects(self.deadline())
 
-    # --- what the shell asks
+    # --- queries
 
     def deadline(self) -> float:
-        """When ``tick`` wants to run. ``tick(deadline())`` always gets past it."""
+        """Return when ``tick`` is due. ``tick(deadline())`` always advances it."""
         return self._room.timers.deadline()
 
     @property
@@ -80,28 +77,28 @@ class GossipCore:
 
     @property
     def advert(self) -> Advert:
-        """Our own, with its present incarnation."""
-        return self._owner.advert
+        """This node's advert, with its current incarnation."""
+        return self._local.advert
 
     @property
     def forged(self) -> int:
-        """Statements dropped because they were not signed by whom they were about."""
-        return self._roster.forged
+        """The number of statements dropped for a bad signature."""
+        return self._table.forged
 
     def members(self, now: float) -> list[Member]:
-        """Everybody known, this node first."""
+        """Return all known members, this node first."""
         me = Member(
-            advert=self._owner.advert,
-            state=NodeStatus.DRAINING if self._owner.advert.draining else NodeStatus.ALIVE,
+            advert=self._local.advert,
+            state=NodeStatus.DRAINING if self._local.advert.draining else NodeStatus.ALIVE,
             health=self._health,
             last_heard_s=0.0,
             via="self",
         )
         known = (record.snapshot(now) for record in self._room.records.values())
-        return [me, *(m for m in known if m is not None), *self._asking.incompatible(now, self._via)]
+        return [me, *(m for m in known if m is not None), *self._requests.incompatible(now, self._via)]
 
     def state_of(self, node_id: NodeId) -> NodeStatus | None:
-        """How one member stands, without the rest of its snapshot; None if unknown."""
+        """Return a member's state without building a snapshot; None if unknown."""
         record = self._room.records.get(node_id)
         return None if record is None else NodeStatus(record.belief.rank.name.lower())
 
@@ -110,30 +107,30 @@ class GossipCore:
         record = self._room.records.get(node_id)
         return tuple(record.endpoints()) if record is not None else ()
 
-    # --- what the daemon tells
+    # --- inputs from the daemon
 
     def join(self, endpoints: Iterable[Endpoint], now: float, *, via: str = "join") -> list[Effect]:
-        """Addresses to try, now and for as long as nobody answers there."""
+        """Add seed addresses, which are tried until a node answers."""
         self._enter(now)
-        self._seeker.join(endpoints, via, now)
+        self._dialer.join(endpoints, via, now)
         return self._done(now)
 
     def withdraw(self, endpoints: Iterable[Endpoint], *, via: str) -> None:
-        """Candidates that went away where they came from (mDNS); says nothing about members."""
-        self._seeker.candidates.remove(endpoints, via)
+        """Remove seeds that their channel (mDNS) withdrew. Members are unaffected."""
+        self._dialer.candidates.remove(endpoints, via)
 
     def set_advert(self, advert: Advert, now: float) -> list[Effect]:
-        """Say something new of ourselves; a change of ``draining`` is told to all directly."""
+        """Update our advert. A change of ``draining`` goes directly to all members."""
         self._enter(now)
-        drained = advert.draining != self._owner.advert.draining
-        if advert.addresses != self._owner.advert.addresses:
-            self._seeker.candidates.moved()
-        if self._owner.change(advert, now) and drained:
+        drained = advert.draining != self._local.advert.draining
+        if advert.addresses != self._local.advert.addresses:
+            self._dialer.candidates.moved()
+        if self._local.change(advert, now) and drained:
             self._spreader.everybody(self._room.own_word(advert=True), now)
         return self._done(now)
 
     def set_health(self, health: Health, now: float) -> list[Effect]:
-        """A new sample; a flip of ``jammed`` is a rumour, the rest rides on pings and acks."""
+        """Take a health sample. A flip of ``jammed`` is a rumour; the rest is piggybacked on pings and acks."""
         self._enter(now)
         flipped = health.jammed != self._health.jammed
         self._health = health
@@ -144,14 +141,14 @@ class GossipCore:
         return self._done(now)
 
     def leave(self, now: float) -> list[Effect]:
-        """Tell everybody directly that we go. Call it two or three times, 100 ms apart: datagrams get lost."""
+        """Send our leave to all members. Call it two or three times, 100 ms apart: datagrams get lost."""
         self._enter(now)
-        self._owner.leave(now)
+        self._local.leave(now)
         self._spreader.everybody(self._room.own_word(advert=False), now)
         return self._done(now)
 
     def heard(self, node_id: NodeId, now: float) -> list[Effect]:
-        """Its link answered: as good as a packet from it."""
+        """Count an answer on a node's link as a packet from it."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if record is not None:
@@ -159,15 +156,15 @@ class GossipCore:
         return self._done(now)
 
     def lost(self, node_id: NodeId, now: float) -> list[Effect]:
-        """A hop to it failed: a suspicion at once, which it hears of at once."""
+        """Suspect a node at once after a hop to it failed, and notify it."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if record is not None and record.live:
             if self.settings.detector == "swim":
-                self._roster.accuse(record, now)
+                self._table.accuse(record, now)
             elif record.belief.rank is Rank.ALIVE:
-                self._roster.judged(record, Rank.SUSPECT, now)
-            self._defence.tell(record, now)
+                self._table.judged(record, Rank.SUSPECT, now)
+            self._refutation.tell(record, now)
         return self._done(now)
 
     def checked(self, node_id: NodeId, ok: bool, now: float) -> list[Effect]:
@@ -186,32 +183,32 @@ class GossipCore:
         return self._done(now)
 
     def met(self, endpoint: Endpoint, node_id: NodeId) -> None:
-        """That node answered there, whether it tells that address or not."""
-        self._seeker.candidates.answered(endpoint, node_id)
+        """Record that the node answered at ``endpoint``, advertised or not."""
+        self._dialer.candidates.answered(endpoint, node_id)
 
     def echo(self, source: Endpoint) -> None:
         """One of our own datagrams came back from there: that address is ours."""
-        self._seeker.candidates.ours(source)
+        self._dialer.candidates.ours(source)
 
     def cloned(self, source: Endpoint, now: float) -> list[Effect]:
         """Another device runs with our key, at ``source``."""
         self._enter(now)
-        self._defence.cloned(source, now)
+        self._refutation.cloned(source, now)
         return self._done(now)
 
     def doubled(self, node_id: NodeId, source: Endpoint, now: float) -> list[Effect]:
-        """Another device speaks from ``source`` in the name of a member that answers us elsewhere: it hears of that one."""
+        """Handle a clone of a member that answers elsewhere: send it that member's advert."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if record is not None:
-            self._asking.give([node_id], source, now)
-            self._defence.doubled(record, source, now)
+            self._requests.give([node_id], source, now)
+            self._refutation.doubled(record, source, now)
         return self._done(now)
 
     # --- time
 
     def tick(self, now: float) -> list[Effect]:
-        """Everything whose time has come."""
+        """Fire all due timers."""
         self._enter(now)
         for key in self._room.timers.due(now):
             self._fire(key, now)
@@ -224,17 +221,17 @@ class GossipCore:
         elif kind in ("probe", "repeat", "late", "verdict", "relay"):
             self._detector.timer(key, now)
         elif kind == "suspect":
-            self._roster.suspicion_over(NodeId(str(subject)), now)
+            self._table.suspicion_over(NodeId(str(subject)), now)
         elif kind == "push-pull":
             self._start_exchange(now)
         elif kind == "reconnect":
-            self._seeker.timer(now)
-            for record in self._asking.silent_foreigners(now):
+            self._dialer.timer(now)
+            for record in self._requests.silent_foreigners(now):
                 self._accuse(record, now)
         elif kind == "forget":
-            self._roster.forgotten(NodeId(str(subject)))
+            self._table.forgotten(NodeId(str(subject)))
         elif kind == "advert":
-            self._owner.timer(now)
+            self._local.timer(now)
 
     def _enter(self, now: float) -> None:
         gap = self._room.guard.entered(now)
@@ -248,17 +245,17 @@ class GossipCore:
         return effects
 
     def _pause(self, gap: float, now: float) -> None:
-        """We did not run: nobody's silence meanwhile means anything. Ask first."""
+        """Recover from a local pause: silence during it is no evidence, so probe again."""
         self._detector.abandon(now)
         self._room.awareness.change(1)
         if gap >= self.settings.tombstone_s:
-            self._roster.doubt()
+            self._table.doubt()
         self._regain(gap, now)
-        self._room.effects.append(Event("pause", self.node_id, self._owner.advert.name, {"gap_s": round(gap, 3)}))
+        self._room.effects.append(Event("pause", self.node_id, self._local.advert.name, {"gap_s": round(gap, 3)}))
 
     def _regain(self, gap: float, now: float) -> None:
-        """After isolation or a pause: suspicions get the time back, ours are no longer told, push-pull comes first."""
-        self._roster.give_time(gap)
+        """After isolation or a pause: extend suspicions, stop spreading ours, and push-pull now."""
+        self._table.give_time(gap)
         self._room.rumours.drop_label(self.node_id)
         self._room.timers.set(("push-pull", None), now)
 
@@ -271,7 +268,7 @@ class GossipCore:
         if sender == self.node_id:
             return self._done(now)
         if not understands(datagram.wire):
-            self._asking.foreign(datagram.wire, sender, source, now)
+            self._requests.foreign(datagram.wire, sender, source, now)
             self._room.effects.append(Changed())
             return self._done(now)
         for rumour in datagram.rumours:
@@ -280,12 +277,12 @@ class GossipCore:
             self._room.heard_health(health, now)
         record = self._room.records.get(sender)
         if record is None:
-            self._asking.ask_stranger(sender, source, now)
+            self._requests.ask_stranger(sender, source, now)
         else:
             self._spoke(record, datagram, source, now)
         self._detector.received(datagram, sender, source, now)
         if datagram.kind is Kind.PULL:
-            self._asking.give(datagram.wants, source, now)
+            self._requests.give(datagram.wants, source, now)
         return self._done(now)
 
     def _spoke(self, record: Record, datagram: Datagram, source: Endpoint, now: float) -> None:
@@ -295,31 +292,31 @@ class GossipCore:
         if current or record.source is None:
             record.source = source
         if not current or record.wants_advert:
-            self._asking.ask(record, source, now)
+            self._requests.ask(record, source, now)
         self._alive(record, now)
 
     def _answered(self, record: Record, now: float) -> None:
-        """Over a link, whose handshake nobody can have recorded."""
+        """Record an answer over a link, whose handshake cannot be replayed."""
         record.answered = True
         self._alive(record, now)
 
     def _alive(self, record: Record, now: float) -> None:
-        """A packet of its own, or of its link."""
+        """Record direct traffic from a member."""
         record.last_heard_at = now
         record.doubted = False
         gap = self._room.guard.heard(now, self._room.live_peers)
         if gap:
             self._regain(gap, now)
-        self._defence.tell(record, now)
+        self._refutation.tell(record, now)
 
     def _rumour(self, rumour: Rumour, source: Endpoint, now: float) -> None:
         match rumour:
             case SignedAdvert():
                 self._word(rumour, source, now)
             case Accusation() if rumour.subject == self.node_id:
-                self._defence.answer(rumour, source, now)
+                self._refutation.answer(rumour, source, now)
             case Accusation():
-                self._roster.heard_accusation(rumour, now)
+                self._table.heard_accusation(rumour, now)
             case Jam():
                 self._jam(rumour, now)
 
@@ -327,21 +324,21 @@ class GossipCore:
         try:
             record = self._pushpull.learn(word, now)
         except BadDatagram:
-            return  # counted by the roster; the rest of the datagram is its sender's own
+            return  # counted by the member table; the rest of the datagram is its sender's own
         if record is not None:
             if record.via == "gossip":
                 record.via = self._via(source, *record.endpoints())
             if record.wants_advert:
-                self._asking.ask(record, source, now)
+                self._requests.ask(record, source, now)
         self._look_for_clones(now)
 
     def _look_for_clones(self, now: float) -> None:
-        """Another run spoke in our name, through others. Whether it still runs, a link tells."""
+        """Dial another run that gossip reported under our id, to see whether it is still alive."""
         elsewhere, self._pushpull.elsewhere = self._pushpull.elsewhere, ()
-        self._defence.knock(elsewhere, now)
+        self._refutation.knock(elsewhere, now)
 
     def _jam(self, jam: Jam, now: float) -> None:
-        """Only a flip is told on: a rumour's age is that of its packing, so an echo of what we told ourselves looks newer."""
+        """Forward only a flip: a rumour's age is fixed when it is packed, so an echo of our own looks newer."""
         jammed = self._room.jammed(jam.record.who)
         record = self._room.heard_health(jam.record, now)
         if record is None:
@@ -352,20 +349,20 @@ class GossipCore:
             self._room.rumours.add(record.node_id, "jam", packed)
 
     def _via(self, *endpoints: Endpoint) -> str:
-        return self._seeker.candidates.via(endpoints) or "gossip"
+        return self._dialer.candidates.via(endpoints) or "gossip"
 
     def _accuse(self, record: Record, now: float) -> None:
         """The detector found it silent."""
         if self._room.guard.isolated_until(now, self._room.live_peers) is None:
-            self._roster.accuse(record, now)
-            self._defence.tell(record, now)
+            self._table.accuse(record, now)
+            self._refutation.tell(record, now)
 
     def _accused(self, record: Record) -> None:
         self._detector.accused(record)
 
     def _joined(self, record: Record, now: float) -> None:
-        """Somebody new, or back. The first one is asked at once whom it knows."""
-        self._asking.met(record.node_id)
+        """Handle a new or returning member. The first peer triggers a push-pull."""
+        self._requests.met(record.node_id)
         if self._room.live_peers == 1:
             self._room.timers.set_earlier(("push-pull", None), now)
 

@@ -1,7 +1,4 @@
-"""The two sides of a push-pull, over our table: see `exchange.py` for the messages.
-
-Keeps no state of a particular exchange; remembers only that one found a difference (so the core makes the next one soon).
-"""
+"""Gossip dissemination: push-pull anti-entropy, advert requests and rumour rounds. Formats are in `messages.py`."""
 
 from __future__ import annotations
 
@@ -33,23 +30,26 @@ from meshd.vocabulary import WIRE, Advert, Endpoint, NodeId
 
 
 class PushPull:
-    """Reads and answers. For the core to take: ``differed``, that an exchange found news, and ``elsewhere``, the addresses of a
-    run with our key that is or was on another device."""
+    """Both sides of push-pull anti-entropy, without per-exchange state.
+
+    The core consumes ``differed`` (the tables differed, so repeat soon) and ``elsewhere`` (the addresses of a run with our key on
+    another device).
+    """
 
     def __init__(self, room: GossipState, owner: LocalAdvert, roster: MemberTable, verify: Verify) -> None:
         self._room = room
-        self._owner = owner
-        self._roster = roster
+        self._local = owner
+        self._table = roster
         self._verify = verify
         self.differed = False
         self.elsewhere: tuple[Endpoint, ...] = ()
 
     def learn(self, word: SignedAdvert, now: float) -> Record | None:
-        """A statement, of somebody or in our own name. Raises BadDatagram."""
+        """Merge a statement, a peer's or one under our own id. Raises BadDatagram."""
         mine = self._room.statement
         if mine is not None and word.statement == mine.encoded:
             return None
-        record = self._roster.learn_untrusted(word, now)
+        record = self._table.learn_untrusted(word, now)
         if record is not None:
             record.doubted = False
             return record
@@ -61,18 +61,18 @@ class PushPull:
         if (newer or elsewhere) and self._verify(said.node_id, body, signature):
             self.elsewhere = elsewhere
             if newer:
-                self._owner.outrank(said.epoch, said.incarnation, now)
+                self._local.outrank(said.epoch, said.incarnation, now)
         return None
 
     def _elsewhere_untrusted(self, word: SignedAdvert, said: messages.Statement) -> tuple[Endpoint, ...]:
-        """Where another run with our key says it is, if that is another place. () without its advert."""
+        """Return the foreign addresses of another run with our key; () without its advert."""
         if word.advert is None or messages.short_hash(word.advert) != said.advert_hash:
             return ()
         try:
             advert = messages.advert_untrusted(word.advert, said.node_id, said.epoch, said.incarnation)
         except BadDatagram:
             return ()
-        return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._owner.advert.addresses)
+        return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._local.advert.addresses)
 
     # --- the side that calls
 
@@ -82,7 +82,7 @@ class PushPull:
         )
 
     def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
-        """What to say next; None when it is over."""
+        """Return the next message; None at the end."""
         message = messages.exchange_untrusted(data, peer)
         self._take(message, now)
         if message.step is not ExchangeStep.ENTRIES:
@@ -118,21 +118,21 @@ class PushPull:
 
     def _take(self, message: ExchangeMessage, now: float) -> None:
         for word in message.words:
-            with contextlib.suppress(BadDatagram):  # one bad word, counted by the roster, must not stop the others
+            with contextlib.suppress(BadDatagram):  # the member table counts a bad statement; keep the others
                 self.learn(word, now)
         for accusation in message.accusations:
             if accusation.subject == self._room.node_id:
-                if accusation.incarnation >= self._owner.advert.incarnation and not self._owner.left:
-                    self._owner.refute(accusation.incarnation, accusation.accuser, now)
+                if accusation.incarnation >= self._local.advert.incarnation and not self._local.left:
+                    self._local.refute(accusation.incarnation, accusation.accuser, now)
             else:
-                self._roster.heard_accusation(accusation, now)
+                self._table.heard_accusation(accusation, now)
 
     def _own_word(self) -> SignedAdvert:
         assert self._room.statement is not None  # noqa: S101 - a core has one from the start
         return SignedAdvert(self._room.statement.encoded, self._room.blob)
 
     def _fingerprint(self) -> bytes:
-        """Equal where two nodes have the same statements of the same live members."""
+        """Return a hash of the statements of all live members."""
         assert self._room.statement is not None  # noqa: S101 - as above
         total = int.from_bytes(self._room.statement.digest, "big")
         for record in self._room.records.values():
@@ -141,14 +141,14 @@ class PushPull:
         return total.to_bytes(messages.HASH_BYTES, "big")
 
     def _versions(self) -> list[tuple[NodeId, tuple[int, int]]]:
-        """Whose statements we can give: the living, ourselves, and those who left; nobody that we doubt ourselves."""
+        """Return the statement versions we can offer: ours, and those of live or left members that are not doubted."""
         known = [
             (r.node_id, r.belief.statement.version)
             for r in self._room.records.values()
             if r.belief.statement is not None and r.belief.rank is not Rank.DEAD
             if not (r.wants_advert or r.doubted)
         ]
-        advert = self._owner.advert
+        advert = self._local.advert
         return [(self._room.node_id, (advert.epoch, advert.incarnation)), *known]
 
     def _version(self, node_id: NodeId) -> tuple[int, int]:
@@ -178,14 +178,12 @@ class PushPull:
 
 
 # --- asking for adverts -----------------------------------------------------------------------------------------------
-# Statements and adverts on request, and those who are not members yet: strangers.
-#
-# A digest we do not know is asked for (PULL) and answered (NEWS), some datagrams a request at most. Of a stranger nothing is
-# kept but where it is and when it was heard; one that speaks a version too far away to be read is shown as such and not
-# answered. Bounded: `STRANGERS` are remembered, the latest.
+# An unknown digest triggers a PULL, answered by a bounded number of NEWS datagrams. A stranger is a sender that is not yet a
+# member; only address and time are kept, for the latest `STRANGERS`. One with an incompatible wire version is listed but not
+# answered.
 
 STRANGERS: Final = 256
-STRANGER_S: Final = 30.0  # silent for that long, one that cannot be read is gone
+STRANGER_S: Final = 30.0  # an incompatible node is gone after this much silence
 _AGAIN_PERIODS: Final = 0.25  # a question is not repeated sooner
 _DATAGRAMS: Final = 8
 
@@ -195,11 +193,11 @@ class _Stranger:
     source: Endpoint
     heard_at: float
     asked_at: float = -1e9
-    wire: int | None = None  # only if too far away
+    wire: int | None = None  # set only if incompatible
 
 
 class AdvertRequests:
-    """Asks, answers, and remembers whom it had to ask."""
+    """Sends and answers PULL requests, and tracks strangers."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
@@ -207,20 +205,20 @@ class AdvertRequests:
         self._again_s = _AGAIN_PERIODS * room.settings.period_s
 
     def ask(self, record: Record, source: Endpoint, now: float) -> None:
-        """For the newest statement and advert of a member, from whoever seems to have them."""
+        """Request a member's newest statement and advert from ``source``."""
         if now >= record.asked_at + self._again_s:
             record.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[record.node_id])
 
     def ask_stranger(self, sender: NodeId, source: Endpoint, now: float) -> None:
-        """Who are you? With who we are."""
+        """Request a stranger's advert, and send ours."""
         stranger = self._stranger(sender, source, now)
         if now >= stranger.asked_at + self._again_s:
             stranger.asked_at = now
             self._room.send(Kind.PULL, source, now, wants=[sender], first=[self._room.own_word(advert=True)])
 
     def give(self, wants: Iterable[NodeId], source: Endpoint, now: float) -> None:
-        """Statements and adverts, as many a datagram as fit."""
+        """Send the requested statements and adverts, packed into few datagrams."""
         page: list[bytes] = []
         pages = 0
         for packed in [p for p in (self._packed_word(node) for node in wants) if p is not None]:
@@ -243,11 +241,11 @@ class AdvertRequests:
             self._stranger(sender, source, now).wire = version
 
     def met(self, node_id: NodeId) -> None:
-        """It is a member now."""
+        """Forget a stranger that became a member."""
         self._strangers.pop(node_id, None)
 
     def silent_foreigners(self, now: float) -> list[Record]:
-        """Members that cannot be read any more, so are not probed, and have not been heard for long."""
+        """Return long-silent incompatible members; these are not probed."""
         return [
             r
             for r in self._room.records.values()
@@ -255,7 +253,7 @@ class AdvertRequests:
         ]
 
     def incompatible(self, now: float, via: Callable[[Endpoint], str]) -> list[Member]:
-        """Nodes heard lately that cannot be read; all that is known is that they are there."""
+        """Return placeholder members for incompatible nodes heard recently."""
         return [
             Member(
                 advert=Advert(node_id, node_id[:8], 0, 0, (s.source,), wire=s.wire),
@@ -286,11 +284,10 @@ class AdvertRequests:
 
 
 # --- spreading rumours ------------------------------------------------------------------------------------------------
-# Rounds of rumours: while there is news, a few members at random hear some of it every tenth of a period.
-#
-# Timer key ``("spread", None)`` is its own. Without anybody to tell it waits a period, and does not spin.
+# While rumours are queued, a few random members get some every tenth of a period. Without peers, the spreader waits a full
+# period. It owns the timer key ``("spread", None)``.
 
-_FIRST_SHARE: Final = 0.2  # of a round's length: what happens together is told together
+_FIRST_SHARE: Final = 0.2  # of a round: batches simultaneous changes
 
 
 class Spreader:
@@ -301,7 +298,7 @@ class Spreader:
         self._audience_at = 0.0
 
     def arm(self, now: float) -> None:
-        """There may be news."""
+        """Schedule a round if rumours are queued."""
         if len(self._room.rumours) and now >= self._audience_at:
             self._room.timers.set_earlier(("spread", None), now + self._room.settings.spread_s * _FIRST_SHARE)
 
@@ -318,7 +315,7 @@ class Spreader:
             self._room.timers.set(("spread", None), now + self._room.settings.spread_s)
 
     def everybody(self, word: bytes, now: float) -> None:
-        """Tell all members something directly."""
+        """Send a statement directly to all members."""
         for record in self._room.talkable():
             for endpoint in record.endpoints()[:2]:
                 self._room.send(Kind.NEWS, endpoint, now, first=[word], riders=False)

@@ -1,20 +1,18 @@
-"""SWIM's failure detector: one member a period, directly, then through others and over TCP at once, then a verdict.
+"""The SWIM failure detector: each period a direct probe, then indirect probes and TCP in parallel, then a verdict.
 
-Owns the probe under way, the probes it makes for others, and the choice of targets. Targets go round a ring: in round k a node
-probes the live member k places after it by id, and rounds are kept in step by pings that carry k (`ring.py`). So every member
-is probed exactly once a period, each time by somebody else; with SWIM's independent random order it is nobody's turn for 4 s
-after one death in a hundred (simulated, 40 nodes). Members that others accuse jump the queue now and then, so that a
-suspicion is confirmed or refuted soon. Calls ``accuse`` at most once a period and knows nothing of what follows from it.
+Targets follow a ring (`state.Ring`): in round k a node probes the live member k places after it by id. Pings carry k to keep
+rounds in step. So every member is probed exactly once a period, each time by another node. With SWIM's random order, one death in
+a hundred goes unprobed for 4 s (simulated, 40 nodes). Accused members sometimes jump the queue, to settle the suspicion early.
+``accuse`` is called at most once a period.
 
-When our own health is in doubt the verdict waits longer, the next probe does not: where half a room loses its power at once
-a detector that waits with both needs a minute to notice (simulated).
+Poor local health delays the verdict but not the next probe. Delaying both takes a minute to notice that half a room lost power
+(simulated).
 
-A member's own packets spare it a verdict, since it may hear us badly; but only once it has answered something that this run of
-ours asked. The window of counters that refuses replays starts empty with each of our runs, so a device that died long ago could
-else be kept alive by whoever recorded it.
+A member's own packets prevent a verdict, since it may receive badly. This applies only once it has answered a request of our
+current run. The replay window starts empty on each run, so recorded packets could otherwise keep a dead device alive.
 
-A ping is repeated until answered, each repetition under its own sequence number (so a late answer still measures the right
-round trip) and to the next of the member's addresses (so one dead interface costs 125 ms).
+A ping is repeated until answered. Each repeat has its own sequence number, so a late ack still gives the right round trip. Each
+goes to the member's next address, so a dead interface costs 125 ms.
 """
 
 from __future__ import annotations
@@ -30,12 +28,12 @@ from meshd.gossip.state import Check, GossipState
 from meshd.vocabulary import Endpoint, NodeId
 
 _MAX_RELAYS: Final = 256
-_VERIFIERS: Final = 3.0  # how many of the room look into a suspicion at once, on average
+_VERIFIERS: Final = 3.0  # mean number of members that verify a suspicion at once
 
 
 @dataclass(slots=True)
 class _Probe:
-    """``number`` names it in timers."""
+    """A running probe. ``number`` is its timer id."""
 
     number: int
     target: NodeId
@@ -53,7 +51,7 @@ class _Relay:
 
 
 class SwimDetector:
-    """Timer keys ``("probe", None)``, ``("repeat" | "late" | "verdict", number)`` and ``("relay", seq)`` are its own."""
+    """SWIM probing. Timer keys: ``("probe", None)``, ``("repeat" | "late" | "verdict", number)``, ``("relay", seq)``."""
 
     def __init__(self, room: GossipState, accuse: Callable[[Record, float], None]) -> None:
         self._room = room
@@ -63,14 +61,14 @@ class SwimDetector:
         self._probes: dict[int, _Probe] = {}
         self._pings: dict[int, tuple[_Probe, float]] = {}  # sequence number -> whose ping, when sent
         self._relays: dict[int, _Relay] = {}
-        self._seq = room.rng.randrange(1 << 32)  # nobody has recorded an answer to it
+        self._seq = room.rng.randrange(1 << 32)  # random, so that old acks cannot be replayed
 
     def start(self, now: float) -> None:
         """Begin at a random phase, so that a room powered up together does not probe in step."""
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
-        """Somebody else accuses it: perhaps look for ourselves next."""
+        """Maybe probe next a member that another node accused."""
         others = max(1, self._room.live_peers - 1)
         if (
             self._room.settings.verify_suspicions
@@ -80,7 +78,7 @@ class SwimDetector:
             self._urgent.append(record.node_id)
 
     def abandon(self, now: float) -> None:
-        """No verdict on the probes under way: we were away ourselves."""
+        """Drop running probes without a verdict, after a local pause."""
         for probe in list(self._probes.values()):
             self._finish(probe)
         self._room.timers.set(("probe", None), now + self._room.settings.period_s * self._room.rng.random())
@@ -149,7 +147,7 @@ class SwimDetector:
             self._room.timers.set(("repeat", probe.number), probe.started + settings.ping_repeats_s[probe.repeat])
 
     def _accusation(self, record: Record) -> list[bytes]:
-        """What a suspect is told with each ping, so that it can answer to that."""
+        """Return the accusation to attach to a suspect's ping, so that it can refute."""
         b = record.belief
         if b.rank is not Rank.SUSPECT:
             return []
@@ -178,10 +176,10 @@ class SwimDetector:
         if record is None or not record.live:
             return
         if record.answered and record.last_heard_at is not None and record.last_heard_at >= probe.started:
-            record.direct_failures += 1  # it is there, our datagrams or its answers are not
+            record.direct_failures += 1  # alive, but our pings or its acks get lost
             return
         if probe.nacks < probe.helpers or not probe.helpers:
-            self._room.awareness.change(1)  # not even the helpers answered: perhaps it is us
+            self._room.awareness.change(1)  # helpers were silent too: the fault may be local
         self._accused_at = now
         self._accuse(record, now)
 
@@ -215,7 +213,7 @@ class SwimDetector:
                 pass
 
     def vouched(self, node_id: NodeId) -> None:
-        """TCP reached it: no verdict on it, but the direct way of datagrams is in doubt."""
+        """End a node's probes because TCP reached it, and count a direct UDP failure."""
         for probe in [p for p in self._probes.values() if p.target == node_id]:
             self._vouched(probe)
 

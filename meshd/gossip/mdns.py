@@ -1,11 +1,11 @@
-"""mDNS: tells the link that we are here and hears of others. Only ever produces addresses to try.
+"""mDNS discovery: announces this node, browses for seed addresses, and surveys multicast.
 
-zeroconf runs in its own threads; what it finds comes to trio through ``TrioToken.run_sync_soon``. Nothing here is fatal: a
-port 5353 that another program holds, no network, a name that is taken, all become a state that ``/status`` shows and another
-attempt a minute later. Multicast that a network drops gives no error at all: the state then says that no peers were heard.
+zeroconf runs in its own threads; results reach trio through ``TrioToken.run_sync_soon``. No failure is fatal (port 5353 in use,
+no network, a taken name): it shows in ``/status`` and is retried after a minute. Dropped multicast raises no error; the state
+then reads "no peers heard".
 
-The instance is named by the node id, so two nodes never want one name; if somebody holds it all the same, zeroconf appends a
-number and the TXT record still says who it is.
+The instance name is the node id, so names do not clash. If it is taken anyway, zeroconf appends a number and the TXT record still
+has the id.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class _Session:
         self._closed = False
 
     def open(self) -> None:
-        """Announce and browse; takes about a second, for the name is probed first."""
+        """Announce and browse. Probing the name first takes about a second."""
         with self._in_use:
             if not self._closed:
                 self._open()
@@ -159,7 +159,7 @@ class _Session:
         self._browser = zeroconf.ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._browsed])
 
     def close(self) -> None:
-        """Say goodbye and stop the threads, once `open` is done."""
+        """Unregister and stop the threads, once `open` is done."""
         with self._in_use:
             self._closed = True
             if self._browser is not None:
@@ -170,7 +170,7 @@ class _Session:
                 self._zeroconf.close()
 
     def _browsed(self, zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
-        """Called in zeroconf's browser thread. Requests run beside each other: one for a dead node takes its whole time."""
+        """Handle a change, in zeroconf's browser thread. Requests run concurrently: one for a dead node times out."""
         import asyncio  # noqa: PLC0415 - as in `_open`
 
         if (request := self._requests.pop(name, None)) is not None:
@@ -196,9 +196,10 @@ class _Session:
 
 
 async def survey(bound: Endpoint) -> list[str]:
-    """What was sent and received on each interface, a line each: for a node that finds no other. Takes `SURVEY_S`.
+    """Test multicast for a node without peers. Returns a line of packet counts per interface, after `SURVEY_S`.
 
-    The question is which services there are at all, so printers and phones answer it too: multicast works where they do."""
+    The query enumerates all services, so printers and phones answer too. Any answer shows that multicast works.
+    """
     import zeroconf  # noqa: PLC0415 - as in `_open`
 
     question = zeroconf.DNSOutgoing(0)
@@ -245,13 +246,13 @@ def _multicast_on(sock: trio.socket.SocketType, name: str, host: str) -> tuple[s
 
 
 def _without_traceback(record: logging.LogRecord) -> bool:
-    """An interface that is down is a line in the log."""
+    """Strip tracebacks: a down interface needs only one log line."""
     record.exc_info = None
     return True
 
 
 async def _close(session: _Session) -> None:
-    """Within a moment, or not at all: a goodbye that multicast does not carry is not worth more."""
+    """Close with a short timeout: multicast may not deliver the goodbye anyway."""
     with trio.CancelScope(deadline=trio.current_time() + _CLOSE_S, shield=True):
         try:
             await trio.to_thread.run_sync(session.close, abandon_on_cancel=True)

@@ -1,6 +1,6 @@
-"""One member as this node sees it: the merged belief, and what only we know (when heard, from where, how fast).
+"""Per-member SWIM state: the merged belief, the suspicion timeout, and local observations (last heard, source, RTT).
 
-Only a packet from the member itself moves ``last_heard_at``; relayed facts change the belief. Times are monotonic seconds.
+Only the member's own packets update ``last_heard_at``; relayed facts change the belief. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -19,12 +19,9 @@ from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, understands
 
 # --- merging beliefs --------------------------------------------------------------------------------------------------
-# What may be believed of one member, and how beliefs merge.
-#
-# A `Belief` is a point of a lattice: runs are ordered by epoch, within a run by incarnation, within an incarnation alive <
-# suspect < dead < left. `merge` is the least upper bound: commutative, associative, idempotent, monotone, so it does not matter
-# in which order, how often or by which way evidence arrives; only a statement of a higher incarnation, which only its owner can
-# sign, lifts an accusation. Nothing here knows time, packets or who asks.
+# Beliefs form a lattice, ordered by epoch, then incarnation, then alive < suspect < dead < left. `merge` is the least upper
+# bound: commutative, associative, idempotent and monotone. So the order, repetition and path of evidence do not matter. Only a
+# statement with a higher incarnation, signed by the member itself, lifts an accusation.
 
 MAX_ACCUSERS: Final = 8  # the lowest ids are kept: a cap that is itself a lattice
 
@@ -50,7 +47,7 @@ class Belief:
 
     @property
     def standing(self) -> tuple[int, int, Rank]:
-        """What evidence is compared by."""
+        """The ordering key of beliefs."""
         return (self.epoch, self.incarnation, self.rank)
 
     @property
@@ -60,21 +57,21 @@ class Belief:
 
 
 def from_statement(statement: Statement) -> Belief:
-    """What a (checked) statement is evidence of."""
+    """Return the belief that a verified statement supports."""
     rank = Rank.LEFT if statement.left else Rank.ALIVE
     return Belief(statement.epoch, statement.incarnation, rank, statement=statement)
 
 
 def from_accusation(a: Accusation) -> Belief:
-    """What an accusation is evidence of."""
+    """Return the belief that an accusation supports."""
     return Belief(a.epoch, a.incarnation, Rank.DEAD if a.dead else Rank.SUSPECT, (a.accuser,))
 
 
 def can_have_said(incarnation: int, known: int) -> bool:
-    """Whether a node of whose words ``known`` is the newest incarnation we know can have come to ``incarnation``.
+    """Whether ``incarnation`` is plausible for a node whose newest known one is ``known``.
 
-    Incarnations rise by one, so a jump to half of all there are is invented. Were it believed, the subject's answer, which has
-    to be higher, would leave the numbers that are read, soon or at once. All judge alike: what others believe, it answers.
+    Incarnations rise by one, so a jump to half the range is forged. Accepting it would soon push the refutation, which must be
+    higher, out of range. All nodes apply this rule, so the subject refutes whatever the others accept.
     """
     return incarnation <= known or incarnation < MAX_JUMP
 
@@ -96,9 +93,7 @@ def _newer(a: Statement | None, b: Statement | None) -> Statement | None:
 
 
 # --- suspicion --------------------------------------------------------------------------------------------------------
-# How long a suspect has to answer (Lifeguard): long on one word, short when others say the same.
-#
-# Pure arithmetic on stored times. A suspicion is of one incarnation; a new one gets a new suspicion.
+# Lifeguard's suspicion timeout: long with one accuser, shorter with confirmations. Each incarnation gets its own.
 
 _FLAPS_FREE = 1.0
 _FLAP_STEP = 0.5
@@ -116,7 +111,7 @@ class Suspicion:
     wanted: int
 
     def deadline(self, accusers: int, able: int) -> float:
-        """When it is dead if that many have accused it and it stays silent; ``able`` others could still confirm it."""
+        """Return when a silent suspect is declared dead. ``able`` more members could still confirm."""
         confirmations = max(0, accusers - 1)
         wanted = min(self.wanted, confirmations + able)
         if confirmations >= wanted:
@@ -162,16 +157,16 @@ class Record:
     last_heard_at: float | None = None
     source: Endpoint | None = None
     rtt_ms: float | None = None
-    answered: bool = False  # something that only this run of ours asked: its datagrams are no recording
+    answered: bool = False  # it answered our current run, so its datagrams are not replays
     via: str = "gossip"
     direct_failures: int = 0
     doubted: bool = False  # from before a pause so long that the room may have forgotten it: not passed on
-    wire_seen: int | None = None  # of a run too far away to be read
+    wire_seen: int | None = None  # the version of an incompatible run
     suspicion: Suspicion | None = None
     health: Health = field(default_factory=Health)
     health_at: float | None = None
     health_body: bytes = b""
-    told_at: float = -1e9  # when we last told it what it stands accused of
+    told_at: float = -1e9  # when we last sent it its accusation
     asked_at: float = -1e9  # when we last pulled its statement
     conflict_due: float = -1e9  # when to log that two devices run with its key, if both still do
     shown: tuple[int, Rank] | None = None  # epoch and rank of the last event about it
@@ -188,12 +183,12 @@ class Record:
 
     @property
     def incompatible(self) -> str | None:
-        """Why it is not talked to, if so."""
+        """The reason for incompatibility, or None."""
         seen = self.wire_seen if self.wire_seen is not None else self.advert.wire if self.advert else WIRE
         return None if understands(seen) else f"speaks wire version {seen}, this node {WIRE}"
 
     def endpoints(self) -> list[Endpoint]:
-        """Where to reach it: where its packets come from first, then what it advertises."""
+        """Return the member's addresses: its packet source first, then the advertised ones."""
         advertised = self.advert.addresses if self.advert else ()
         return list(dict.fromkeys((*((self.source,) if self.source else ()), *advertised)))
 
@@ -216,7 +211,7 @@ class Record:
         return statement is None or self.blob is None or short_hash(self.blob) != statement.advert_hash
 
     def forget_run(self) -> None:
-        """A new run replaced this one: where it was and how it answered says nothing any more."""
+        """Reset local observations when a new run replaces the old one."""
         self.source = self.rtt_ms = self.last_heard_at = self.wire_seen = None
         self.answered = False
         self.direct_failures = 0
@@ -224,18 +219,18 @@ class Record:
         self.health, self.health_at, self.health_body = Health(), None, b""
 
     def measured(self, rtt_s: float) -> None:
-        """It answered a ping of ours."""
+        """Record a ping's round-trip time."""
         self.answered = True
         ms = rtt_s * 1000
         self.rtt_ms = ms if self.rtt_ms is None else self.rtt_ms + _RTT_WEIGHT * (ms - self.rtt_ms)
 
     def flapped(self, now: float) -> None:
-        """It was accused and was not dead after all."""
+        """Count a refuted accusation."""
         self._flaps = self.flaps(now) + 1
         self._flapped_at = now
 
     def flaps(self, now: float) -> float:
-        """How often lately; halves every minute."""
+        """Return the flap count, which halves every minute."""
         return self._flaps * math.exp2((self._flapped_at - now) / _FLAP_HALF_LIFE_S)
 
     def snapshot(self, now: float) -> Member | None:

@@ -1,7 +1,7 @@
-"""Evidence in, states and events out: who is in the room and how each of them stands.
+"""The SWIM membership table: turns evidence into member states and events.
 
-Owns every change of a member's belief, the suspicion that runs on it, the rumour that tells it on, its tombstone and the line
-in the event log. Does not know where evidence comes from; signatures are checked here, once for each new statement.
+Owns every change of a belief, with its suspicion, rumour, tombstone and event. Verifies each new statement's signature once,
+whatever its source.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MAX_MEMBERS: Final = 4096
 
 
 class MemberTable:
-    """Timer keys ``("suspect", id)`` and ``("forget", id)`` are its own."""
+    """Applies evidence to members. Owns the timer keys ``("suspect", id)`` and ``("forget", id)``."""
 
     def __init__(
         self,
@@ -36,22 +36,22 @@ class MemberTable:
         self._verify = verify
         self._joined = joined
         self._accused = accused
-        self._newest: dict[bytes, Record] = {}  # by encoded statement: most rumours are old news, cheaply told
+        self._newest: dict[bytes, Record] = {}  # by encoded statement: a fast path, as most rumours are duplicates
         self.forged = 0  # statements whose signature did not hold
 
     # --- statements
 
     def learn_untrusted(self, word: SignedAdvert, now: float, *, via: str = "gossip") -> Record | None:
-        """Merge what a node says of itself, from whomever. Returns its record. Raises BadDatagram.
+        """Merge a node's statement from any sender and return its record. Raises BadDatagram.
 
-        An advert that cannot be read is not known; the statement counts all the same, for its owner signed it.
+        An unreadable advert is ignored. The statement still counts, because it is signed.
         """
         record = self._newest.get(word.statement)
         if record is not None and (word.advert is None or not record.wants_advert):
             return record
         said, body, signature = statements.read_untrusted(word.statement)
         if said.node_id == self._room.node_id:
-            return None  # in our own name: not for us to believe
+            return None  # our own id: not a peer
         record = self._room.records.get(said.node_id)
         known = record.belief.statement if record is not None else None
         if record is not None and known is not None and known.version >= said.version:
@@ -108,7 +108,7 @@ class MemberTable:
             self._merge_accusation(record, Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id), now)
 
     def heard_accusation(self, accusation: Accusation, now: float) -> None:
-        """Somebody's suspicion or verdict of somebody else."""
+        """Merge another node's suspicion or verdict."""
         record = self._room.records.get(accusation.subject)
         if record is None or self._room.settings.detector == "window" or self._old_news(record, accusation):
             return
@@ -118,7 +118,7 @@ class MemberTable:
             self._accused(record)
 
     def _old_news(self, record: Record, accusation: Accusation) -> bool:
-        """Most accusations are: believed already, or confirmed as often as counts. So is one that cannot be true."""
+        """True if the accusation is known, fully confirmed or implausible. Most are."""
         b = record.belief
         if not can_have_said(accusation.incarnation, b.statement.incarnation if b.statement is not None else 0):
             return True
@@ -128,7 +128,7 @@ class MemberTable:
         return accusation.accuser in b.accusers or len(b.accusers) > self._room.settings.confirmations
 
     def judged(self, record: Record, rank: Rank, now: float) -> None:
-        """The window detector's verdict: this node's own, told to nobody."""
+        """Apply the window detector's verdict, which stays local."""
         before = record.belief
         record.belief = replace(before, rank=rank)
         self._settle(record, before, now)
@@ -143,7 +143,7 @@ class MemberTable:
         self._settle(record, before, now)
 
     def _tell_on(self, record: Record, before: Belief, accusation: Accusation) -> None:
-        """A verdict replaces what was told before; of suspicions as many are told as confirm each other."""
+        """Gossip an accusation. A verdict replaces earlier rumours; suspicions spread until fully confirmed."""
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):
             return
@@ -157,7 +157,7 @@ class MemberTable:
     # --- timers
 
     def suspicion_over(self, node_id: NodeId, now: float) -> None:
-        """It had its time and stayed silent. While the fault may be ours it gets more."""
+        """Declare a timed-out suspect dead, or wait longer while we may be isolated."""
         record = self._room.records.get(node_id)
         if record is None or record.belief.rank is not Rank.SUSPECT:
             return
@@ -170,7 +170,7 @@ class MemberTable:
         self._merge_accusation(record, verdict, now)
 
     def forgotten(self, node_id: NodeId) -> None:
-        """Its tombstone is old enough."""
+        """Remove an expired tombstone."""
         record = self._room.records.get(node_id)
         if record is not None and record.belief.statement is not None:
             self._newest.pop(record.belief.statement.encoded, None)
@@ -178,14 +178,14 @@ class MemberTable:
         self._room.effects.append(Changed())
 
     def give_time(self, by_s: float) -> None:
-        """For that long nobody could have answered us: no suspicion ran."""
+        """Extend all suspicions by a time in which no answer could reach us."""
         for record in self._room.records.values():
             if record.suspicion is not None:
                 record.suspicion.started += by_s
                 self._time(record)
 
     def doubt(self) -> None:
-        """We were away for so long that whoever went meanwhile is forgotten: what we know of it would bring it back."""
+        """Stop gossiping all records after a long pause: they could resurrect members that the room has forgotten."""
         for record in self._room.records.values():
             record.doubted = True
             self._room.rumours.drop(record.node_id)
@@ -232,7 +232,7 @@ class MemberTable:
         self._time(record)
 
     def _hurry(self) -> None:
-        """Too few are left to confirm anything: what runs need not wait for them."""
+        """Shorten running suspicions when too few members remain to confirm them."""
         for record in self._room.records.values():
             if record.suspicion is not None:
                 self._time(record)
@@ -267,7 +267,7 @@ class MemberTable:
 
 
 def _event(shown: tuple[int, Rank] | None, b: Belief) -> str | None:
-    """What the log calls the step from what it last said to what is so now."""
+    """Return the event name for the change from ``shown`` to ``b``."""
     seen = shown is not None and shown[1] <= Rank.SUSPECT
     match b.rank:
         case Rank.ALIVE:

@@ -1,4 +1,6 @@
-"""The datagram: a small msgpack map with whole-number keys, at most `PAYLOAD_BYTES`, sealed by somebody else.
+"""Gossip wire formats: adverts, signed statements, health records, datagrams and push-pull messages.
+
+A datagram is a msgpack map with integer keys, at most `PAYLOAD_BYTES`. The caller seals it.
 
 ======  =========  ==========================================================================
 key     in         meaning
@@ -9,7 +11,7 @@ key     in         meaning
 3       all        digest of the sender's newest statement
 4       any        rumours (statements, adverts, accusations, jams)
 5       any        health records: the sender's first, then the freshest it knows of others
-6       relayed    whom a PING_REQ, RELAYED or NACK is about (16 bytes)
+6       relayed    the target of a PING_REQ, RELAYED or NACK (16 bytes)
 7       PULL       ids whose newest statement and advert the sender wants
 8       PING       the round of the ring its sender is in
 ======  =========  ==========================================================================
@@ -54,16 +56,14 @@ from meshd.vocabulary import (
 )
 
 # --- limits -----------------------------------------------------------------------------------------------------------
-# Caps shared by everything that reads gossip bytes, and the one way to unpack them.
-#
-# Invariant: nothing is allocated beyond these caps whatever the bytes say; the only error is BadDatagram.
+# No input causes an allocation beyond these caps. Decoders raise only BadDatagram.
 
 DATAGRAM_BYTES: Final = 1200  # below every path MTU in use, IPv6 tunnels included: no fragment ever
 SEAL_BYTES: Final = 80  # room for magic, key id, sender, boot, counter and tag of the sealed datagram
 PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
 EXCHANGE_BYTES: Final = 4 << 20  # one message of a push-pull, over a link
 MAX_COUNT: Final = 1 << 48  # epochs and incarnations
-MAX_JUMP: Final = MAX_COUNT // 2  # no incarnation rises so far but one by one
+MAX_JUMP: Final = MAX_COUNT // 2  # an incarnation gets this high only in steps of one
 
 
 _Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
@@ -98,11 +98,9 @@ def _named(numbered: dict[int, Any], shape: type[Struct]) -> dict[str, Any]:
 
 
 # --- adverts ----------------------------------------------------------------------------------------------------------
-# An advert as bytes, small enough to travel in one datagram whatever a device has to say.
-#
-# The blob is a msgpack map with short keys; epoch and incarnation are not in it, they stand in the signed statement that names
-# the blob by hash (`statement.py`), so a refutation need not repeat the advert. Unknown keys are ignored, missing ones take the
-# Advert's defaults. A device with more addresses than fit says the first of them: best addresses come first.
+# An advert is a msgpack map with short keys that always fits one datagram. Epoch and incarnation are in the signed statement,
+# which names the advert by hash, so a refutation need not repeat it. Unknown keys are ignored; missing ones take defaults.
+# Addresses come best first, and those that do not fit are dropped.
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
 MAX_ADDRESSES: Final = 16
@@ -253,11 +251,9 @@ def _pack_digest(digest: str) -> str | bytes:
 
 
 # --- signed statements ------------------------------------------------------------------------------------------------
-# What a node says of itself, signed: "I am run ``epoch``, incarnation ``i``, my advert hashes to ``h``" or "I leave".
-#
-# A statement is 35 bytes and a signature. It is the only thing that can make anybody believe a member alive again, so nobody
-# but its owner can; the 8-byte ``digest`` of its bytes, carried by every ping and ack, tells a reader whether it has the
-# newest. Signing and checking are handed in: this module knows no keys.
+# A statement is 35 bytes (id, epoch, incarnation, advert hash, left) and a signature. Nothing else marks a member alive again, so
+# only the member can do that. Every ping and ack carries its 8-byte ``digest``, which shows whether the receiver is up to date.
+# The caller supplies signing and verification.
 
 HASH_BYTES: Final = 8
 STATEMENT_BYTES: Final = 220
@@ -273,7 +269,7 @@ def short_hash(data: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """One signed word of ``node_id``. ``encoded`` is what travels and what ``digest`` is the hash of."""
+    """A signed statement of ``node_id``. ``encoded`` is its wire form, and ``digest`` the hash of that."""
 
     node_id: NodeId
     epoch: int
@@ -285,7 +281,7 @@ class Statement:
 
     @property
     def version(self) -> tuple[int, int]:
-        """What orders the statements of one node."""
+        """The ordering key of one node's statements."""
         return (self.epoch, self.incarnation)
 
 
@@ -361,7 +357,7 @@ HEALTH_BYTES: Final = 52 + 10 * len(_APPENDED)  # the longest record
 
 @dataclass(frozen=True, slots=True)
 class HealthRecord:
-    """A decoded record: whose (a prefix), how old, what."""
+    """A decoded health record. ``who`` is a node id prefix."""
 
     who: bytes
     age_s: float
@@ -443,9 +439,9 @@ class Kind(IntEnum):
     NONE = 0
     PING = 1
     ACK = 2
-    PING_REQ = 3  # please ping somebody for me
-    RELAYED = 4  # it answered me
-    NACK = 5  # it did not answer me either
+    PING_REQ = 3  # requests an indirect probe
+    RELAYED = 4  # the target answered the helper
+    NACK = 5  # the target did not answer the helper
     NEWS = 6  # rumours only
     PULL = 7
     BEAT = 8  # a heartbeat that wants no answer (window detector)
@@ -480,7 +476,7 @@ class Accusation:
 
 @dataclass(frozen=True, slots=True)
 class Jam:
-    """A node's jammed flag flipped: its health, told at once."""
+    """A health record, sent at once because the node's jammed flag flipped."""
 
     record: HealthRecord
 
@@ -490,7 +486,7 @@ Rumour = SignedAdvert | Accusation | Jam
 
 @dataclass(frozen=True, slots=True)
 class Datagram:
-    """A decoded payload. ``kind`` NONE with another ``wire``: too far away to be read."""
+    """A decoded payload. An incompatible ``wire`` version gives ``kind`` NONE."""
 
     wire: int
     kind: Kind
@@ -531,7 +527,7 @@ def assemble(
     wants: Sequence[NodeId] = (),
     round_: int | None = None,
 ) -> bytes:
-    """A payload from packed parts. Whoever chooses the parts keeps them below `PAYLOAD_BYTES`."""
+    """Build a payload from packed parts. The caller keeps them below `PAYLOAD_BYTES`."""
     fields = [b"\x00", pack(WIRE), b"\x01", pack(int(kind)), b"\x02", pack(seq), b"\x03", pack(digest)]
     if rumours:
         fields += [b"\x04", _array_head(len(rumours)), *rumours]
@@ -616,14 +612,13 @@ def _array_head(length: int) -> bytes:
 
 
 # --- push-pull --------------------------------------------------------------------------------------------------------
-# Push-pull: two nodes make their tables agree, over a link, in one or two round trips.
+# Anti-entropy over a link, in one or two round trips. The responder keeps no state.
+# 1. The caller sends SUM: a fingerprint of its live table, and its own statement.
+# 2. Equal fingerprints end the exchange, at a cost independent of room size. Otherwise the responder sends ENTRIES.
+# 3. The caller sends NEWS (what the responder lacks, what it wants itself) and gets NEWS back.
 #
-# The caller sends SUM (a fingerprint of the live table and its own word); equal fingerprints end it there, so that anti-entropy
-# costs the same whatever the size of the room. Otherwise the other answers ENTRIES (who, which statement, how it stands), the
-# caller sends NEWS (what the other lacks, what it wants itself) and gets NEWS back. The answering side keeps no state.
-#
-# Deaths do not travel this way, only statements and running suspicions: a table from the far side of a healed partition calls
-# half the room dead, and each of those hears it at its first packet and answers. So no exchange can bury a healthy room.
+# Only statements and running suspicions travel, never deaths: after a partition heals, the far side's table lists half the room
+# as dead. Each such node gets the accusation after its first packet and refutes it.
 #
 # Messages are msgpack maps ``{0: step, 1: words, 2: fingerprint, 3: accusations, 4: wants, 5: entries}``; unknown keys are
 # ignored.

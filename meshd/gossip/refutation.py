@@ -1,7 +1,7 @@
-"""Accusations between two: telling somebody what it stands accused of, answering what we do, and two devices with one key.
+"""SWIM refutation: this node's advert and incarnation, delivering and refuting accusations, and clone detection.
 
-An accusation that its subject never hears can only end in a wrong verdict, so whoever believes one tells the accused whenever
-it hears from it (at most four times a period), and the accused answers to where that came from at once.
+A node cannot refute an accusation that it never receives. So a peer sends it whenever it hears from the accused, at most four
+times a period. The accused replies to that peer at once.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ from meshd.gossip.state import Changed, Event, Exchange, GossipState
 from meshd.vocabulary import Advert, Endpoint
 
 # --- this node's advert -----------------------------------------------------------------------------------------------
-# What this node says of itself: its advert, its statement, and who may raise its incarnation (only this).
-#
-# Every change is a new incarnation and so a new signed statement. Progress of loading is told at most every ``progress_s``: it
-# renews a claim and would otherwise be a rumour a second.
+# Only `LocalAdvert` raises our incarnation. Every change makes a new one, with a new signed statement. Loading progress renews a
+# claim; it is published at most every ``progress_s``, or it would cost a rumour a second.
 
 
 class LocalAdvert:
-    """Keeps ``room.statement`` and ``room.blob``. Timer key ``("advert", None)`` is its own."""
+    """Maintains ``room.statement`` and ``room.blob``. Owns the timer key ``("advert", None)``."""
 
     def __init__(self, room: GossipState, advert: Advert, sign: Sign, now: float) -> None:
         self._room = room
@@ -36,7 +34,7 @@ class LocalAdvert:
         self._state(now)
 
     def change(self, advert: Advert, now: float) -> bool:
-        """Take a new advert (its epoch and incarnation are ours to say). True if it was told now."""
+        """Replace the advert, ignoring its epoch and incarnation. True if it was published now."""
         advert = replace(advert, epoch=self.advert.epoch, incarnation=self.advert.incarnation)
         if advert == self.advert:
             self._pending = None
@@ -53,7 +51,7 @@ class LocalAdvert:
             self._take(self._pending, now)
 
     def refute(self, incarnation: int, accuser: str, now: float) -> None:
-        """Answer an accusation of ``incarnation``, unless nobody believes it."""
+        """Refute an accusation of ``incarnation``, unless it is implausible."""
         if not can_have_said(incarnation, self.advert.incarnation):
             return
         self._raise(max(incarnation, self.advert.incarnation) + 1, now)
@@ -61,12 +59,12 @@ class LocalAdvert:
         self._room.effects.append(Event("refute", self.advert.node_id, self.advert.name, {"accuser": accuser}))
 
     def outrank(self, epoch: int, incarnation: int, now: float) -> None:
-        """Another run spoke in our name: a cloned disk, or this one before it was restored. Ours becomes the newer word."""
+        """Supersede the statement of another run with our id: a cloned disk, or this one before a restore."""
         self.advert = replace(self.advert, epoch=epoch)
         self._raise(incarnation + 1, now)
 
     def leave(self, now: float) -> None:
-        """The last word of this run."""
+        """Publish this run's final statement."""
         if not self.left:
             self.left = True
             self._raise(self.advert.incarnation + 1, now)
@@ -105,15 +103,15 @@ _CONFLICT_AGAIN_S: Final = 60.0
 
 
 class Refutation:
-    """Speaks to the accused, and for ourselves."""
+    """Delivers accusations, and refutes those against us."""
 
     def __init__(self, room: GossipState, owner: LocalAdvert) -> None:
         self._room = room
-        self._owner = owner
+        self._local = owner
         self._conflict_at = self._knocked_at = -1e9
 
     def tell(self, record: Record, now: float) -> None:
-        """Let it know what it stands accused of, if it does."""
+        """Send a member the accusation against it, if any."""
         b, settings = record.belief, self._room.settings
         if (
             not settings.tell_accused
@@ -128,22 +126,21 @@ class Refutation:
             self._room.send(Kind.NEWS, endpoint, now, first=[pack_accusation(accusation)], riders=False)
 
     def answer(self, accusation: Accusation, source: Endpoint, now: float) -> None:
-        """We are accused; whoever told us hears our newest word."""
-        if self._owner.left:
+        """Answer an accusation against us with our newest statement."""
+        if self._local.left:
             return
-        mine = self._owner.advert
+        mine = self._local.advert
         if accusation.epoch > mine.epoch:
-            # Another run with our key is believed in there. Its word says where it is, and ours can then replace it.
+            # The sender knows another run with our key. Fetch its statement, to locate and supersede it.
             self._room.send(Kind.PULL, source, now, wants=[mine.node_id])
             return
         if accusation.epoch == mine.epoch and accusation.incarnation >= mine.incarnation:
-            self._owner.refute(accusation.incarnation, accusation.accuser, now)
+            self._local.refute(accusation.incarnation, accusation.accuser, now)
         self._room.send(Kind.NEWS, source, now, first=[self._room.own_word(advert=False)], riders=False)
 
     def cloned(self, source: Endpoint, now: float) -> None:
-        """Another device runs with our key, at ``source``: logged once a minute. What comes from our own address was sent by our
-        former run, and has come late."""
-        mine = self._owner.advert
+        """Handle a clone at ``source``, logging once a minute. Our own address means a late packet of our previous run."""
+        mine = self._local.advert
         if source in mine.addresses:
             return
         self.knock((source,), now)
@@ -152,7 +149,7 @@ class Refutation:
             self._log(mine, [*mine.addresses[:1], source])
 
     def knock(self, endpoints: Sequence[Endpoint], now: float) -> None:
-        """Make a link to where another device with our key may be. Over the link the two settle who keeps it."""
+        """Dial a possible clone. Over the link, the two devices decide which keeps the key."""
         if endpoints and now >= self._knocked_at + self._room.settings.period_s:
             self._knocked_at = now
             self._room.effects.append(Exchange(None, (endpoints[0],)))

@@ -1,6 +1,6 @@
-"""Finding others: candidates that did not answer yet, and the dead, who may be back. Oftener while we are alone.
+"""Seed addresses: dials unanswered seeds and dead members, and remembers peers across restarts.
 
-Timer key ``("reconnect", None)`` is its own.
+Retries are more frequent while the node is alone. Owns the timer key ``("reconnect", None)``.
 """
 
 from __future__ import annotations
@@ -20,10 +20,8 @@ from meshd.identity.state_folder import write_whole
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
 # --- addresses to try -------------------------------------------------------------------------------------------------
-# Addresses worth trying: from ``--join``, remembered peers, mDNS. They are hints; whoever answers is the member.
-#
-# Bounded; an address that turned out to be our own, or is a live member's already, is not tried; it need not be one that the
-# member tells of itself. Which are our own is found out anew when our addresses change: what was ours may be a peer's now.
+# Seeds are a bounded set of hints from ``--join``, remembered peers and mDNS. Our own addresses and those of live members,
+# advertised or not, are skipped. Ours are relearned after an address change: an old one may now be a peer's.
 
 MAX_CANDIDATES: Final = 256
 
@@ -34,10 +32,10 @@ class Seeds:
     def __init__(self) -> None:
         self._via: dict[Endpoint, str] = {}
         self._own: set[Endpoint] = set()
-        self._owner: dict[Endpoint, NodeId] = {}  # of those in ``_via`` where somebody answered
+        self._owner: dict[Endpoint, NodeId] = {}  # the node that answered at each seed
 
     def add(self, endpoints: Iterable[Endpoint], via: str) -> list[Endpoint]:
-        """Those that are new and worth a try."""
+        """Add seeds; return the new ones worth trying."""
         new = [e for e in dict.fromkeys(endpoints) if e not in self._via]
         for endpoint in new:
             if len(self._via) >= MAX_CANDIDATES and not self._make_room():
@@ -46,18 +44,18 @@ class Seeds:
         return [e for e in new if e in self._via and e not in self._own]
 
     def remove(self, endpoints: Iterable[Endpoint], via: str) -> None:
-        """They went away again, where they came from."""
+        """Remove seeds that ``via`` supplied."""
         for endpoint in endpoints:
             if self._via.get(endpoint) == via:
                 self._forget(endpoint)
 
     def answered(self, endpoint: Endpoint, node_id: NodeId) -> None:
-        """That node lives there."""
+        """Record which node answered at a seed."""
         if endpoint in self._via:
             self._owner[endpoint] = node_id
 
     def ours(self, endpoint: Endpoint) -> None:
-        """That was ourselves."""
+        """Mark an address as our own."""
         if len(self._own) < MAX_CANDIDATES:
             self._own.add(endpoint)
 
@@ -66,16 +64,16 @@ class Seeds:
         self._own.clear()
 
     def via(self, endpoints: Iterable[Endpoint]) -> str | None:
-        """How a member at these addresses was first heard of, if we had looked for it."""
+        """Return the origin of the first seed among these addresses, if any."""
         return next((self._via[e] for e in endpoints if e in self._via), None)
 
     def unmet(self, met: Collection[Endpoint], lives: Callable[[NodeId], bool]) -> list[Endpoint]:
-        """Those that no live member answers at."""
+        """Return the seeds without a live member."""
         answering = {e for e, owner in self._owner.items() if lives(owner)}
         return [e for e in self._via if e not in met and e not in self._own and e not in answering]
 
     def _make_room(self) -> bool:
-        """Drop the oldest that nobody asked for by name."""
+        """Evict the oldest seed not given by ``--join``."""
         for endpoint, via in self._via.items():
             if via != "join":
                 self._forget(endpoint)
@@ -95,18 +93,18 @@ _DIAL_SHARE: Final = 0.25  # how often a turn also dials one, where datagrams ma
 
 
 class SeedDialer:
-    """Greets addresses; whoever lives there answers."""
+    """Pings and dials seeds and dead members."""
 
     def __init__(self, room: GossipState, defence: Refutation) -> None:
         self._room = room
-        self._defence = defence
+        self._refutation = defence
         self.candidates = Seeds()
 
     def start(self, now: float) -> None:
         self._room.timers.set(("reconnect", None), now + self._room.settings.reconnect_s * self._room.rng.random())
 
     def join(self, endpoints: Iterable[Endpoint], via: str, now: float) -> None:
-        """Try what is new of these, unless a live member is known to be there."""
+        """Try the new addresses that belong to no live member."""
         met = self._met()
         new = [e for e in self.candidates.add(endpoints, via) if e not in met]
         for endpoint in new:
@@ -117,7 +115,7 @@ class SeedDialer:
             self._room.timers.set_earlier(("reconnect", None), now + self._room.settings.period_s)
 
     def timer(self, now: float) -> None:
-        """One of the dead, and some of the candidates nobody answers at."""
+        """Retry one dead member and some unanswered seeds."""
         alone = self._room.live_peers == 0
         settings = self._room.settings
         self._room.timers.set(("reconnect", None), now + (settings.period_s if alone else settings.reconnect_s))
@@ -142,19 +140,17 @@ class SeedDialer:
         record = self._room.rng.choice(dead)
         for endpoint in record.endpoints()[:3]:
             self._greet(endpoint, now)
-        self._defence.tell(record, now)
+        self._refutation.tell(record, now)
         if self._room.rng.random() < 0.5:
             self._room.effects.append(Exchange(record.node_id, tuple(record.endpoints())))
 
     def _greet(self, endpoint: Endpoint, now: float) -> None:
-        """A ping to an address whose owner we may not know, with everything about us."""
+        """Ping an address with our statement and advert."""
         self._room.send(Kind.PING, endpoint, now, first=[self._room.own_word(advert=True)], riders=False)
 
 
 # --- remembered peers -------------------------------------------------------------------------------------------------
-# Addresses of live peers, remembered over a restart, so that a room finds itself again without mDNS and ``--join``.
-#
-# A short JSON list, written whole; a damaged one is as good as none. Hints only, like every other candidate.
+# Lets a room re-form after a restart without mDNS or ``--join``. A short JSON list, written atomically and ignored if damaged.
 
 MAX_PEERS: Final = 64
 _MAX_BYTES: Final = 64 << 10
@@ -163,7 +159,7 @@ _log = logging.getLogger(__name__)
 
 
 def read_peers(path: Path) -> list[Endpoint]:
-    """What was remembered; empty where there is nothing usable."""
+    """Read the remembered peers; empty if the file is unusable."""
     try:
         if path.stat().st_size > _MAX_BYTES:
             return []
@@ -184,7 +180,7 @@ def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
 
 
 def write_peers(path: Path, endpoints: Iterable[Endpoint]) -> None:
-    """Replace what was remembered. A full disk costs the hint, not the node."""
+    """Save the remembered peers. Write errors are only logged."""
     try:
         write_whole(path, json.dumps([str(e) for e in endpoints]).encode())
     except OSError as error:

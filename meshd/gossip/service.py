@@ -1,11 +1,10 @@
-"""The gossip service of a daemon: the core with sockets, a clock and links around it.
+"""The gossip service: runs the core on trio with sockets, a clock and links.
 
-Owns performing the core's effects and nothing else; every decision is the core's. One nursery holds it all: a reader for each
-socket, the timer, exchanges and checks over links (bounded), and as asked for the address watch, the discovery channels and
-the file of remembered peers.
+It only performs the core's effects. One nursery holds a reader per socket, the timer, a bounded number of exchanges and checks,
+the address watch, and optionally discovery channels and the peers file.
 
-The timer drains the sockets before it lets the core look at its deadlines: after a stall of this process the answers are
-already here, and judging first would call healthy members silent.
+The timer drains the sockets before each tick. After a process stall, acks may be waiting; checking deadlines first would accuse
+healthy members.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from meshd.vocabulary import Advert, Endpoint, Health, NodeId
 PUSH_PULL: Final = "gossip.pushpull"
 CHECK: Final = "gossip.check"
 
-_REFRESH_S: Final = 1.0  # members are told this often at least: ages and health move without a change
+_REFRESH_S: Final = 1.0  # longest time between roster updates: ages and health change without an event
 _WATCH_S: Final = 5.0  # own addresses, suspends
 _RESOLVE_S: Final = 30.0
 _REMEMBER_S: Final = 10.0
@@ -115,7 +114,7 @@ class GossipService:
         self._busy = 0
         self.addresses = advert.addresses
 
-    # --- what the daemon asks -----------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------------------
 
     @property
     def node_id(self) -> NodeId:
@@ -138,21 +137,21 @@ class GossipService:
         }
 
     def members(self) -> list[Member]:
-        """Everybody as of now, this node first."""
+        """Return all members, this node first."""
         return self._core.members(trio.current_time())
 
     def addresses_of(self, node_id: NodeId) -> tuple[Endpoint, ...]:
         """Where to dial a member, best first."""
         return self._core.addresses_of(node_id)
 
-    # --- what the daemon tells ----------------------------------------------------------------------------------------
+    # --- inputs from the daemon ---------------------------------------------------------------------------------------
 
     def join(self, endpoints: Sequence[Endpoint], *, via: str = "join") -> None:
         """Numeric addresses to try; for names see `GossipOptions.join`."""
         self._perform(self._core.join(endpoints, trio.current_time(), via=via))
 
     def set_advert(self, advert: Advert) -> None:
-        """Say something new of ourselves."""
+        """Publish a new advert."""
         before = self._core.advert.addresses
         self._perform(self._core.set_advert(advert, trio.current_time()))
         if advert.addresses != before:
@@ -177,15 +176,15 @@ class GossipService:
         self._perform(self._core.lost(node_id, trio.current_time()))
 
     def cloned(self, source: Endpoint) -> None:
-        """Somebody else with our key was met (a link's hello with another boot)."""
+        """Report a clone: a hello with our key and another boot id."""
         self._perform(self._core.cloned(source, trio.current_time()))
 
     def mute(self) -> None:
-        """From now on send nothing: another device speaks for this identity. What is known of the room stays."""
+        """Stop sending, because another device holds this identity. Membership state is kept."""
         self._muted = True
 
     async def leave(self) -> None:
-        """Tell everybody that we go, thrice; takes 0.2 s."""
+        """Send our leave to all members three times; takes 0.2 s."""
         for pause in _GOODBYES:
             await trio.sleep(pause)
             self._perform(self._core.leave(trio.current_time()))
@@ -271,12 +270,12 @@ class GossipService:
             await trio.sleep(_REFRESH_S)
 
     async def _watch(self) -> None:
-        """Own addresses, and sleeps of the device that the monotonic clock does not count."""
+        """Watch for address changes, and for suspends that the monotonic clock misses."""
         asleep_s = _suspended_s()
         while True:
             try:
                 present = await trio.to_thread.run_sync(own_addresses.interfaces)
-            except OSError as error:  # out of descriptors, for one: what was told stays
+            except OSError as error:  # e.g. out of descriptors: keep the advertised addresses
                 _log.info("the addresses of this device cannot be read: %s", error)
             else:
                 self._moved(own_addresses.advertised(self._bound, self._options.advertise, present))
@@ -291,8 +290,7 @@ class GossipService:
             self.moved.emit()
 
     async def _resolve(self, name: Endpoint) -> None:
-        """A name of ``--join`` to addresses, again and again: it may not be known yet, and may move. Each by itself, for one
-        that nobody answers for takes its time."""
+        """Resolve a ``--join`` name periodically: it may appear late or move. One task per name, as a lookup can hang."""
         while True:
             self.join(await _literals(name), via="join")
             await trio.sleep(_RESOLVE_S)
@@ -342,7 +340,7 @@ class GossipService:
             self._nursery.start_soon(self._bounded, task, effect)
 
     async def _bounded(self, task: Callable[[Any], Any], effect: Effect) -> None:
-        """One exchange or check; a peer that is not there, or talks nonsense, is the core's business already."""
+        """Run one exchange or check. Errors are only logged: the core already handles absent or faulty peers."""
         try:
             with trio.move_on_after(_EXCHANGE_S):
                 await task(effect)
@@ -410,13 +408,13 @@ def _body(message: Message) -> bytes:
 
 
 def _suspended_s() -> float:
-    """How long the device has slept since it was booted, where the system can tell."""
+    """Return the time spent suspended since boot; 0 if unknown."""
     boottime = getattr(time, "CLOCK_BOOTTIME", None)
     return time.clock_gettime(boottime) - time.clock_gettime(time.CLOCK_MONOTONIC) if boottime is not None else 0.0
 
 
 async def _literals(name: Endpoint) -> list[Endpoint]:
-    """Every address it has now; none while it cannot be resolved."""
+    """Resolve a name; empty on failure."""
     try:
         found = await trio.socket.getaddrinfo(name.host, name.port, type=trio.socket.SOCK_DGRAM)
     except OSError as error:

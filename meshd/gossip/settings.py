@@ -1,11 +1,13 @@
-"""Every number of the membership protocol, and the three named sets of them.
+"""Gossip settings and their three presets. Times are seconds, proportional to the protocol period ``period_s``.
 
-Owns no behaviour. All times are seconds; ``period_s`` is the heartbeat every other time is proportional to.
+The defaults are SWIM with Lifeguard's suspicion and local health, as memberlist tunes them for a LAN. Four additions serve flaky
+radios:
+* A ping is repeated until answered.
+* The TCP check starts as soon as the ack is late.
+* Rumours spread in short, fast rounds.
+* A few members verify a new suspicion at once.
 
-The defaults are SWIM with Lifeguard's suspicion and local health, as memberlist tuned them for a LAN, with four things made
-for radios that blink: a ping is repeated until answered, the check over TCP starts as soon as the datagram is late, news is
-spread by short fast rounds while there is any, and a suspicion heard of is looked into by a few others at once. Each rule of
-the second group can be switched off, which is how its worth is measured (``benchmarks/membership_sim.py``).
+Each addition can be switched off to measure its effect (``benchmarks/membership_sim.py``).
 """
 
 from __future__ import annotations
@@ -19,22 +21,22 @@ Detector = Literal["swim", "window"]
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """What a core is tuned to. Same on every node of a room by convention, not by need."""
+    """Gossip tuning. Nodes of a room usually share it, but need not."""
 
     detector: Detector = "swim"
 
     # --- probing
     period_s: float = 1.0
-    ping_timeout_s: float = 0.5  # then others are asked, and TCP
+    ping_timeout_s: float = 0.5  # then indirect probes and the TCP check start
     ping_repeats_s: tuple[float, ...] = (0.0, 0.125, 0.25, 0.375)
     helpers: int = 3
-    verdict_s: float = 0.9  # after the first ping, and a period later for each point of doubt in ourselves
-    nack_after_s: float = 0.3  # a helper says by then that it got no answer either
+    verdict_s: float = 0.9  # after the first ping, plus a period per point of local health score
+    nack_after_s: float = 0.3  # a helper sends NACK after this long
     tcp_check: bool = True
 
     # --- suspicion (Lifeguard)
     suspicion_mult: float = 4.0  # shortest: mult * max(1, log10 N) periods
-    suspicion_max_mult: float = 6.0  # longest, in shortest ones
+    suspicion_max_mult: float = 6.0  # longest, as a multiple of the shortest
     confirmations: int = 2  # others' suspicions that bring it down to the shortest
     awareness_max: int = 7
 
@@ -46,12 +48,12 @@ class GossipSettings:
     catch_up_s: float = 0.5  # the next push-pull after one that found a difference
     reconnect_s: float = 5.0
     tombstone_s: float = 900.0
-    progress_s: float = 2.0  # an advert that differs in loading progress only is told this often at most
+    progress_s: float = 2.0  # shortest interval between adverts that differ only in loading progress
 
     # --- guards
     isolation_s: float = 3.0
-    isolation_max_s: float = 5.0  # then it is the others who are gone
-    pause_s: float = 1.5  # our own loop was this late: we were suspended, not they
+    isolation_max_s: float = 5.0  # then the peers are presumed gone
+    pause_s: float = 1.5  # a loop this late means a local pause
 
     # --- health
     health_others: int = 16
@@ -64,7 +66,7 @@ class GossipSettings:
     # --- switches
     lifeguard: bool = True  # local health and shrinking suspicion; off: the shortest timer at once
     fresh_timer: bool = True  # a suspicion of a higher incarnation starts a new timer
-    tell_accused: bool = True  # a sender we think suspect or dead is told so at once
+    tell_accused: bool = True  # send a suspect or dead sender its accusation at once
     isolation_guard: bool = True
     flap_damping: bool = True
     verify_suspicions: bool = True

@@ -1,7 +1,7 @@
-"""What the parts of a core share: the members, the timers, the news, and the one place where payloads are put together.
+"""Shared gossip state: effects, timers, local health, rumour queue, isolation guard, probe ring and members.
 
-Owns composition: which rumours and whose health ride on a datagram that leaves anyway. Invariant: no payload is larger than
-`PAYLOAD_BYTES`, whatever there is to tell; what does not fit waits for the next one.
+`GossipState.send` builds every payload and piggybacks rumours and health on it. No payload exceeds `PAYLOAD_BYTES`; what does not
+fit waits for the next.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Push-pull with ``node``, or with whoever owns one of ``endpoints``; drive it with ``core.exchange_*``."""
+    """Push-pull with ``node``, or with any node at ``endpoints``; drive it with ``core.exchange_*``."""
 
     node: NodeId | None
     endpoints: tuple[Endpoint, ...]
@@ -51,7 +51,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """Who is there, in what state, or with what advert changed."""
+    """The set of members, a state or an advert changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,10 +68,8 @@ Effect = SendDatagram | Check | Exchange | Changed | Event
 
 
 # --- timers -----------------------------------------------------------------------------------------------------------
-# Named deadlines of a pure core: set, cancel, take what is due.
-#
-# A deadline is stored and compared as it was set (``now >= when``); nothing is ever recomputed from a start and a length, so
-# taking what is due at ``deadline()`` always takes something. Times are ``now`` seconds of whoever owns the clock.
+# Deadlines are compared as stored (``now >= when``) and never recomputed, so a timer is always due at ``deadline()``. Times are
+# seconds on the caller's clock.
 
 K = TypeVar("K", bound=Hashable)
 
@@ -132,14 +130,11 @@ class LocalHealth:
 
 
 # --- the rumour queue -------------------------------------------------------------------------------------------------
-# News waiting to be told: each rumour is sent a bounded number of times, the least told first.
-#
-# A rumour has a subject and a label; a newer one with the same pair replaces the older. Holds packed bytes, knows no meaning.
+# Each rumour is opaque bytes, sent a bounded number of times, least sent first. Its key is a subject and a label.
 
 Key = tuple[NodeId, str]
 
-# When half a room is suspect thousands of rumours wait, almost all of one size: what is left of a datagram is not worth a look
-# at each of them.
+# Bounds the search for a rumour that fits. When half a room is suspect, thousands of nearly equal size are queued.
 _MISFITS: Final = 32
 
 
@@ -155,17 +150,17 @@ class Rumours:
         return len(self._tier_of)
 
     def add(self, subject: NodeId, label: str, packed: bytes) -> None:
-        """Start telling; replaces what was told of the same subject under the same label."""
+        """Queue a rumour, replacing any with the same subject and label."""
         self._remove((subject, label))
         self._place((subject, label), packed, 0)
 
     def drop(self, subject: NodeId, label: str | None = None) -> None:
-        """Stop telling what is no longer so."""
+        """Drop a subject's outdated rumours."""
         for each in [label] if label is not None else sorted(self._labels.get(subject, ())):
             self._remove((subject, each))
 
     def drop_label(self, label: str) -> None:
-        """Stop telling everything under one label."""
+        """Drop all rumours with this label."""
         for key in [key for key in self._tier_of if key[1] == label]:
             self._remove(key)
 
@@ -210,16 +205,15 @@ class Rumours:
             del self._labels[key[0]]
 
 
-# --- replay guard -----------------------------------------------------------------------------------------------------
-# Are they gone, or are we? Holds back verdicts while the fault may be ours.
-#
-# Two cases: nothing at all is heard though several peers should be talking (our radio is down), and our own loop did not run
-# (suspended, frozen, starved). In a room of two the first cannot be told from the other's death, so it needs two live peers; it
-# ends by itself after ``isolation_max_s``, for then it is the others who are gone.
+# --- isolation guard --------------------------------------------------------------------------------------------------
+# Holds back verdicts while the fault may be local:
+# 1. Isolation: all peers are silent (our radio is down). This needs two live peers; with one it looks like that peer's death.
+#    After ``isolation_max_s`` the peers are presumed gone.
+# 2. Pause: our own loop did not run (suspended, frozen, starved).
 
 
 class Guard:
-    """Remembers when anybody was heard and when our loop ran."""
+    """Tracks when any peer was last heard and when our loop ran."""
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
         self._settings = settings
@@ -227,20 +221,20 @@ class Guard:
         self._expected = now
 
     def heard(self, now: float, live_peers: int) -> float:
-        """Anybody was heard. Returns for how long nothing had been, if that was isolation; else 0."""
+        """Record a packet. Returns the length of the isolation that it ends, else 0."""
         silent_s = now - self._heard_at
         self._heard_at = now
         return silent_s if self._suspicious(silent_s, live_peers) else 0.0
 
     def isolated_until(self, now: float, live_peers: int) -> float | None:
-        """While verdicts are held back: until when at most."""
+        """Return the latest end of the current isolation, or None."""
         if not self._suspicious(now - self._heard_at, live_peers):
             return None
         until = self._heard_at + self._settings.isolation_s + self._settings.isolation_max_s
         return until if now < until else None
 
     def entered(self, now: float) -> float:
-        """Our loop runs. Returns by how long it is too late, if that is a pause; else 0."""
+        """Record that the loop runs. Returns the length of the pause before, else 0."""
         late_s = now - self._expected
         if not self._settings.isolation_guard or late_s < self._settings.pause_s:
             return 0.0
@@ -257,21 +251,19 @@ class Guard:
 
 
 # --- the probe ring ---------------------------------------------------------------------------------------------------
-# Whose turn it is to probe whom: live members in the order of their ids, and a round number kept in step by gossip.
+# Live members are ordered by id. In round k, the member at place p probes place p + 1 + k mod (N - 1). If all agree on members
+# and round, each is probed once a round, by N - 1 different members in turn. Otherwise the choice is effectively random, and each
+# still probes every other within N - 1 of its own rounds.
 #
-# In round k the member at place p probes the one at place p + 1 + k mod (N - 1). Where all have the same members and the same
-# round, everybody is probed once a round and never by the same member within N - 1 rounds. Where they differ, the choice is as
-# good as random, and every member still probes every other within N - 1 of its own rounds.
-#
-# A round number wraps at 2**16 and is compared like a TCP sequence number, so no datagram can push it out of reach. A node's
-# turn takes the greater of its own next number and the greatest heard; heard numbers are not counted on from, or two nodes out
-# of phase would drive each other ever faster.
+# Round numbers wrap at 2**16 and compare like TCP sequence numbers, so no datagram can push them out of reach. A node takes the
+# greater of its own next number and the greatest received. It does not increment a received number, or two nodes out of phase
+# would speed each other up.
 
 ROUNDS: Final = 1 << 16
 
 
 class Ring:
-    """Knows ids and a number; nothing of time or packets."""
+    """The probe order: member ids and a round number."""
 
     def __init__(self, own: NodeId) -> None:
         self._own = own
@@ -281,7 +273,7 @@ class Ring:
 
     @property
     def others(self) -> int:
-        """How many there are beside us."""
+        """The number of peers."""
         return len(self._places) - 1
 
     def add(self, node_id: NodeId) -> None:
@@ -300,12 +292,12 @@ class Ring:
         return [node_id for node_id in drawn if node_id != self._own][:count]
 
     def heard(self, round_: int) -> None:
-        """A ping said that its sender is in that round."""
+        """Record the round number of a ping."""
         if _later(round_, self._heard):
             self._heard = round_ % ROUNDS
 
     def next(self) -> NodeId | None:
-        """Begin our next round: whom to probe, None while we are alone."""
+        """Start the next round and return its target; None without peers."""
         mine = (self.round + 1) % ROUNDS
         self.round = self._heard if _later(self._heard, mine) else mine
         if not _later(self._heard, self.round):
@@ -335,7 +327,7 @@ class GossipState:
         self.node_id = node_id
         self.settings = settings
         self.rng = rng
-        self.records: dict[NodeId, Record] = {}  # everybody else
+        self.records: dict[NodeId, Record] = {}  # all other members
         self.timers: Timers[TimerKey] = Timers()
         self.rumours = Rumours()
         self.ring = Ring(node_id)
@@ -362,7 +354,7 @@ class GossipState:
         return self.ring.others + 1
 
     def admit(self, record: Record) -> None:
-        """A member we had not heard of."""
+        """Add a new member."""
         self.records[record.node_id] = record
         self.ring.add(record.node_id)
         prefix = messages.who(record.node_id)
@@ -408,7 +400,7 @@ class GossipState:
         return node_id is not None and self.records[node_id].health.jammed
 
     def heard_health(self, record: messages.HealthRecord, now: float) -> Record | None:
-        """Keep it if it is newer than what we have; the member it is of, if so."""
+        """Store a health record if it is newer, and then return its member."""
         node_id = self._whose.get(record.who)
         member = self.records.get(node_id) if node_id is not None else None
         sampled_at = now - record.age_s
@@ -456,7 +448,7 @@ class GossipState:
         riders: bool = True,
         round_: int | None = None,
     ) -> None:
-        """One datagram: ``first`` certainly, then rumours, then our health and that of up to ``others`` as they fit."""
+        """Queue a datagram: ``first``, then as space allows rumours, our health, and that of up to ``others`` peers."""
         if self.statement is None:
             return
         room = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)

@@ -1,7 +1,7 @@
 """Gossip's UDP sockets: bind, send, drain. No meaning, no timers, no keys.
 
 Sockets are plain non-blocking ones: sending never waits, so nothing can be cancelled half-way, and a full buffer is a lost
-datagram. A failed send says nothing about the next one: no error here removes an address, closes a socket or ends the daemon
+datagram. A failed send does not predict the next one: no error here removes an address, closes a socket or ends the daemon
 (EHOSTUNREACH, ENETUNREACH, ENETDOWN, ENOBUFS and EPERM come and go with the radio, with sleep and with firewalls). Errors are
 counted by name and the first of a run of equal ones is logged.
 
@@ -24,7 +24,7 @@ from meshd.gossip.addresses import is_literal
 from meshd.vocabulary import Endpoint
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
-_DRAIN_AT_ONCE: Final = 1024  # datagrams, then somebody else gets a turn
+_DRAIN_AT_ONCE: Final = 1024  # datagrams read before yielding to other tasks
 _LONGEST: Final = 2048  # anything longer than a datagram may be is refused by its length
 _ERRORS_IN_A_ROW: Final = 16
 
@@ -98,7 +98,7 @@ class UdpTransport:
         except OSError as error:
             self._failed(errno.errorcode.get(error.errno or 0, "OSError"), to)
             return False
-        except (TypeError, ValueError) as error:  # what a peer says of its addresses must not end the daemon
+        except (TypeError, ValueError) as error:  # a peer's malformed address must not end the daemon
             self._failed(type(error).__name__, to)
             return False
         self._last_error = ""

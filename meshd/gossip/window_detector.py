@@ -1,7 +1,7 @@
-"""The reference detector: everybody sends everybody a heartbeat each period; silent for a window is dead.
+"""The reference failure detector: all-to-all heartbeats each period, with a fixed timeout window.
 
-Simple, exact, and N datagrams a node a period: it is here to be compared with. Its verdicts are this node's own: they are not
-told to anybody, and any packet of the member itself takes them back.
+It is simple and exact, costs N datagrams per node and period, and exists for comparison. Verdicts stay local, and any packet from
+the member reverts them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 
 class WindowDetector:
-    """Timer keys ``("probe", None)`` are its own."""
+    """Heartbeat detector. Owns the timer key ``("probe", None)``."""
 
     def __init__(self, room: GossipState, judged: Callable[[Record, Rank, float], None]) -> None:
         self._room = room
@@ -26,16 +26,16 @@ class WindowDetector:
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
-        """Nothing to look into: its own silence decides."""
+        """No-op: only the member's own silence counts."""
 
     def abandon(self, now: float) -> None:
-        """We were away: everybody gets a fresh window."""
+        """Restart every member's window after a local pause."""
         for record in self._room.records.values():
             if record.last_heard_at is not None:
                 record.last_heard_at = max(record.last_heard_at, now - self._room.settings.period_s)
 
     def vouched(self, node_id: NodeId) -> None:
-        """Hearsay does not count here."""
+        """No-op: indirect evidence does not count."""
 
     def timer(self, _key: tuple[str, object], now: float) -> None:
         settings = self._room.settings
