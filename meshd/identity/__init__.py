@@ -1,4 +1,4 @@
-"""Who a node is and which room it belongs to: the node key, the mesh key ring and what is derived from them.
+"""Node identity and mesh credentials: the node key, the mesh key ring and what is derived from them.
 
-The state folder and its lock live here too, because an identity is only as good as the folder that keeps it.
+Also the locked state folder that stores the identity.
 """

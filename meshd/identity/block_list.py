@@ -1,7 +1,7 @@
-"""Node ids that are barred from links: a file with one id a line, for a lost device whose room keeps its mesh key.
+"""The block list: a file of node ids, one per line, that bars a lost device without a mesh key rotation.
 
-Read again when the file changes, so that barring a node needs no restart. `BlockList.read` raises for a damaged file (call it
-once at start); a question asked while the file is damaged is answered from the last good list, and the damage is logged once.
+The file is reloaded when it changes. `BlockList.read` raises if it is damaged; call it once at start. Other lookups use the last
+good list and log the damage once.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _log = logging.getLogger(__name__)
 
 
 class BlockList:
-    """The file, cached by its modification time. No file: nobody is barred."""
+    """The block list, cached by modification time. A missing file is an empty list."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -29,7 +29,7 @@ class BlockList:
         return node_id in self.current()
 
     def current(self) -> frozenset[NodeId]:
-        """The barred ids; of a file that cannot be read those of the last good one, with a word in the log. Looks at the disk."""
+        """Return the blocked ids from disk. If the file is unreadable, log it and return the last good list."""
         try:
             return self.read()
         except StateError as error:

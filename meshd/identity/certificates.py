@@ -1,8 +1,8 @@
-"""The certificates of a mesh: an authority that every member derives from the mesh key, and a leaf for each node's own key.
+"""X.509 certificates: a CA that every member derives from the mesh key, and a leaf for each node key.
 
-A certificate says two things at once: signed by the authority, so its holder has the mesh key; and it names the public key
-whose hash is the node id, so its holder is that node. Valid from 1970 to 9999, because the clocks of such devices lie; a key is
-withdrawn by rotating the mesh key, not by time. Ed25519 signatures and fixed fields make the authority byte-equal everywhere.
+The CA's signature proves that the holder has the mesh key. The public key hashes to the node id, which proves its identity.
+Validity is 1970 to 9999, because device clocks are unreliable; revoke by rotating the mesh key. Ed25519 and fixed fields make the
+CA certificate byte-identical everywhere.
 """
 
 from __future__ import annotations

@@ -5,9 +5,9 @@ finished on every device before the next: add the new key (accepted), use it (fi
 apart always hold each other's first key.
 
 From each secret HKDF derives what is used, and nothing else ever sees the secret: the gossip key, the seed of the certificate
-authority, the API key, and the public ids. The file holds one ``mesh-key-v1:...`` line per key, first first, mode 0600.
+authority, the API key, and the public ids. The file holds one ``mesh-key-v1:...`` line per key, in ring order, mode 0600.
 
-Errors: UsageError for a line that cannot be a key (it says what is wrong with it), StateError for a file that cannot be used.
+Errors: UsageError for a malformed key line (with the reason), StateError for a file that cannot be used.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LINE_CHARS: Final = 58  # 36 bytes in base32, without padding
 _PREFIX: Final = re.compile(re.escape(PREFIX), re.IGNORECASE)
 _COMMAND: Final = re.compile(r"\bmeshd\s+key\s+add\b", re.IGNORECASE)
 _AROUND: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"  # base32's padding, and what a message puts around a key
-_LOOKALIKES: Final = str.maketrans("018", "OIB")  # base32 has no 0, 1 or 8: somebody typed what they saw
+_LOOKALIKES: Final = str.maketrans("018", "OIB")  # base32 has no 0, 1 or 8: read them as mistyped letters
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class MeshKey:
         return self._derive("mesh id", 6).hex()
 
     def key_id(self) -> bytes:
-        """4 bytes by which a datagram says with which key it was sealed."""
+        """4 bytes that identify the key in a sealed datagram."""
         return self._derive("key id", 4)
 
     def _derive(self, purpose: str, length: int) -> bytes:
@@ -131,7 +131,7 @@ class KeyRing:
         return self.first.mesh_id()
 
     def add(self, key: MeshKey) -> KeyRing:
-        """Accept ``key`` too. Known already: the ring as it is. Raises StateError when there are three."""
+        """Return the ring with ``key`` added, if new. Raises StateError if it is full."""
         if key in self.keys:
             return self
         if len(self.keys) == MAX_KEYS:
@@ -158,7 +158,7 @@ class KeyRing:
         found = [key for key in self.keys if key.mesh_id().startswith(mesh_id.strip().lower())]
         if len(found) != 1:
             known = ", ".join(key.mesh_id() for key in self.keys)
-            raise UsageError(f"{mesh_id!r} names no single key of the ring; `meshd key show` lists its ids: {known}")
+            raise UsageError(f"no key, or more than one, matches {mesh_id!r}; `meshd key show` lists the ids: {known}")
         return found[0]
 
 
@@ -169,7 +169,7 @@ def parse_keys(text: str) -> tuple[MeshKey, ...]:
 
 
 def load(path: Path) -> KeyRing:
-    """The ring in a file. Raises StateError naming the file and the cure."""
+    """Read a key ring. Raises StateError naming the file and the fix."""
     try:
         mode = path.stat().st_mode
         if stat.S_ISDIR(mode):

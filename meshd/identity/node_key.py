@@ -1,12 +1,11 @@
-"""Who this device is: an Ed25519 key made at its first start, and which run of it this is.
+"""Node identity: the Ed25519 key made at first start, the epoch and boot id of this run, and signatures.
 
-``node_id`` is the first 32 hex characters of SHA-256 of the raw public key. ``epoch`` is persisted and raised at each start: it
-orders the runs of one device, so a restarted node replaces its old self at once. ``boot`` is random and never stored: it keeps
-the datagram keys of two runs apart even if a disk was cloned or restored.
+``node_id`` is the first 32 hex characters of SHA-256 of the raw public key. ``epoch`` is persisted and incremented at each start,
+so a restarted node supersedes its old run at once. ``boot`` is random and never stored. It separates the datagram keys of two
+runs, even on a cloned or restored disk.
 
-Both files live in the locked state folder. Raises StateError for a folder that cannot be written and for a damaged key (a new
-identity is never made silently: the device would come back as a stranger). A lost or damaged epoch is replaced by the time,
-which is above any count of starts.
+Key and epoch live in the locked state folder. An unwritable folder or a damaged key raises StateError: a silent new key would
+make the device a different node. A lost or damaged epoch is replaced by the time, which exceeds any count of starts.
 """
 
 from __future__ import annotations
@@ -79,7 +78,7 @@ class Identity:
 
 
 def begin_run(folder: StateFolder) -> Identity:
-    """The device's identity with a new epoch, on disk before this returns. Makes the key at the first start."""
+    """Return the identity with a new epoch, already persisted. Creates the key at first start."""
     key = _load(folder)
     if key is None:
         key = NodeKey.generate()
@@ -101,7 +100,7 @@ def show(state_dir: Path) -> NodeKey | None:
 
 
 def renew(folder: StateFolder) -> NodeKey:
-    """A new identity in place of the old one (a cloned disk). Whoever calls it holds the folder's lock."""
+    """Replace the identity (after a disk was cloned). The caller holds the folder's lock."""
     key = NodeKey.generate()
     folder.write(EPOCH_FILE, b"0\n")
     folder.write(KEY_FILE, key.pem())
@@ -141,10 +140,8 @@ def _stored_epoch(folder: StateFolder) -> int:
 
 
 # --- signatures -------------------------------------------------------------------------------------------------------
-# Signatures of small facts that others pass on: who says it can be checked by anybody who knows the node id.
-#
-# Pure. A signature is the raw public key and the Ed25519 signature, 96 bytes: the key must hash to the node id in whose name
-# the fact is told, so nothing has to be looked up. ``context`` keeps a signature for one purpose from being used for another.
+# A signature is the raw public key plus the Ed25519 signature, 96 bytes. The key must hash to the node id, so any node can verify
+# a relayed fact without a lookup. ``context`` provides domain separation.
 
 PUBLIC_BYTES: Final = 32
 SIGNATURE_BYTES: Final = PUBLIC_BYTES + 64

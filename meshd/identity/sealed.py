@@ -1,8 +1,8 @@
-"""Datagrams that only members can make and nobody can repeat.
+"""Sealed datagrams: authenticated encryption (AEAD) with replay protection.
 
 Layout (big-endian): magic 2, version 1, key id 4, sender 16, boot 8, counter 8, then ciphertext and tag 16. The 39 bytes before
 the ciphertext are associated data. Each run of each sender has its own ChaCha20-Poly1305 key, HMAC(gossip key, sender + boot),
-so a counter from zero never repeats a nonce, whoever else seals with the same mesh key.
+so a counter from zero never repeats a nonce, although all nodes share the mesh key.
 
 Pure: no clock, no socket. Order of checks: length, magic, key id, replay window looked at, decrypt, window moved. Moving it
 before the tag is verified would let one forged counter mute a sender for good. Nothing is remembered of a sender until a
@@ -103,14 +103,14 @@ class ReplayWindow:
         self._seen = 0
 
     def is_new(self, counter: int) -> bool:
-        """Look, change nothing."""
+        """True if the counter is acceptable. Read-only."""
         if counter > self._highest:
             return True
         age = self._highest - counter
         return age < WINDOW and not self._seen >> age & 1
 
     def commit(self, counter: int) -> None:
-        """The datagram with this counter verified."""
+        """Mark a verified datagram's counter as seen."""
         if counter > self._highest:
             shift = min(counter - self._highest, WINDOW)
             self._seen = (self._seen << shift | 1) & ((1 << WINDOW) - 1)
@@ -175,7 +175,7 @@ class Opener:
 
 
 def _keep(kept: OrderedDict[Key, Value], key: Key, value: Value, most: int) -> None:
-    """As the latest of at most so many."""
+    """Insert into an LRU cache of ``most`` entries."""
     kept[key] = value
     kept.move_to_end(key)
     if len(kept) > most:

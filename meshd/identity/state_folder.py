@@ -1,4 +1,4 @@
-"""The state folder: one daemon at a time, files that are whole or absent.
+"""The state folder: an exclusive lock for one daemon, and atomic file writes.
 
 Owns the lock and the way files are written; not what is in them. Every failure is a StateError that names the folder and
 ``--state-dir``. The lock is the kernel's (flock): it goes with the process, however that ends, and a child started by exec
@@ -103,9 +103,9 @@ class StateFolder:
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Replace ``path`` by ``data``, readable by its owner only: after a crash or power cut it is the old or the new file.
+    """Replace ``path`` atomically, with mode 0600. A crash or power cut leaves the old file or the new one.
 
-    The file and then its folder are synced, so what this returns from is on the disk. Raises OSError.
+    The file and then its folder are synced before this returns. Raises OSError.
     """
     fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)  # 0600 by definition
     try:

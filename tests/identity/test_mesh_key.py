@@ -159,7 +159,7 @@ def test_ring_operations() -> None:
         both.drop(key(1).mesh_id())
     with pytest.raises(StateError, match="key in use"):
         ring.drop()
-    with pytest.raises(UsageError, match="names no single key"):
+    with pytest.raises(UsageError, match="no key, or more than one, matches"):
         both.use("zzz")
     with pytest.raises(StateError, match="drop one first"):
         both.add(key(3)).add(key(4))
