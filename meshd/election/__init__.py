@@ -1,1 +1,1 @@
-"""Who holds which layers: every node decides for itself, and all decide alike. Pure functions of adverts, never of health."""
+"""Layer election: each node computes the same assignment locally, as a pure function of adverts and never of health."""

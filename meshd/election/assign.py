@@ -1,10 +1,12 @@
-"""Which range a free node takes. The heart of the election: a pure function with one answer for one set of adverts.
+"""Layer assignment: coverage arithmetic, and the range a free node takes. Deterministic for a given set of adverts.
 
-Order: devices that hold the whole model easily take it (a lane). Then the gaps, largest budget first; then, one level after
-the other, the layers below the target number of replicas; then the slowest. A gap that several free devices are needed for is
-divided so that its slowest stage is as fast as possible, faster devices getting wider ranges, none over its budget. Ties
-go by rendezvous hash. Each node computes what *all* free nodes take and does its own part, so two hundred that start in
-the same instant do not all take the same layers.
+1. Devices that easily fit the whole model take it (a lane).
+2. Gaps are filled, largest budget first.
+3. Layers below the replica target are filled, level by level.
+4. The remaining devices take the slowest layers.
+
+A gap that needs several devices is split, within their budgets, to make its slowest stage as fast as possible. Rendezvous hashing
+breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
 """
 
 from __future__ import annotations
@@ -21,7 +23,6 @@ from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
 # --- coverage ---------------------------------------------------------------------------------------------------------
-# How often each layer is held, how fast, and where it is not: the room as a list over layers.
 
 
 def counts(ranges: Iterable[LayerRange], num_layers: int) -> list[int]:
@@ -92,8 +93,11 @@ WHY_WORDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """``why``: stay, gap, thin (below the target), extra (every range has its target), small (not one layer fits, or none of
-    this model's: ``short_mb`` more capacity would hold the smallest layer)."""
+    """A node's range and the reason for it.
+
+    ``why``: stay, gap, thin (below the target), extra (all targets met) or small (no layer fits; the smallest needs ``short_mb``
+    more).
+    """
 
     layers: LayerRange | None
     why: str
@@ -140,7 +144,7 @@ def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSe
 
 
 def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
-    """Who chooses first: the largest budget, then rendezvous hash."""
+    """The sort key for choosing: largest budget first, then rendezvous hash."""
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
 
@@ -184,7 +188,7 @@ class _Room:
 
 
 def _fill(room: _Room, free: list[Participant], level: int) -> list[Participant]:
-    """Raise every layer above ``level`` replicas as far as the free devices go; who is left over."""
+    """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
     why = "gap" if level == 0 else "thin"
     for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
         if not free:
@@ -192,7 +196,7 @@ def _fill(room: _Room, free: list[Participant], level: int) -> list[Participant]
         for device, layers in _divide(room, _team(room, free, run), run):
             room.take(device, layers, why)
         free = [d for d in free if d.node_id not in room.decisions]
-    for device in free:  # what is still thin is more than all of them can hold: everybody takes what it can
+    for device in free:  # the remaining runs exceed their joint capacity: each takes what fits
         window = _window(room, device, runs_at_most(room.replicas, level), gap=level == 0)
         if window is not None:
             room.take(device, window, why)
@@ -225,7 +229,7 @@ def _stages(room: _Room, team: Sequence[Participant], run: LayerRange, limit_ms:
 
 
 def _divide(room: _Room, team: Sequence[Participant], run: LayerRange) -> Stages:
-    """The team's ranges with the fastest slowest stage, cut where others cut if that costs less than the margin."""
+    """Split the run to minimise the slowest stage's time. Prefer existing boundaries that cost less than the margin."""
     if not team:
         return []
     low, high = 0.0, max(device.layer_ms for device in team) * len(run)
@@ -259,11 +263,11 @@ def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> St
 
 
 def _window(room: _Room, device: Participant, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
-    """The best part of the runs that fits into the device; None if no layer of them does.
+    """Return the best part of the runs that fits the device; None if no layer fits.
 
-    In a gap first those at the model's ends: embedding and head need the large budgets, which choose first. Elsewhere, of
-    the windows at least half as wide as the widest, first those that begin and end where others do. Then the widest, those
-    that leave no splinter, the slowest layers.
+    1. In a gap, prefer the model's ends: embedding and head need the large budgets, which choose first.
+    2. Elsewhere, among windows at least half as wide as the widest, prefer those on existing boundaries.
+    3. Then prefer the widest, those that leave no fragment, and the slowest layers.
     """
     windows = _windows(room, device, runs, everywhere=False) or _windows(room, device, runs, everywhere=True)
     if not windows:

@@ -18,7 +18,7 @@ from meshd.errors import DoesNotFit
 from meshd.vocabulary import MB, Advert, LayerRange, ModelSpec, NodeId
 
 RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)
-MOST_MB: Final = 1 << 40  # an exabyte: who claims more has not measured
+MOST_MB: Final = 1 << 40  # an exabyte: larger claims are bogus
 HEADROOM_MB: Final = 256  # what the rest of the device keeps
 _UNKNOWN_LAYER_MS: Final = 5.0
 
@@ -80,12 +80,12 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
 
 
 def sane_mb(capacity_mb: float) -> float:
-    """A claimed capacity that can be counted with; a nonsensical one counts as none."""
+    """Return a claimed capacity, or 0 if it is implausible."""
     return capacity_mb if 0 < capacity_mb <= MOST_MB else 0.0
 
 
 def sane_ms(layer_ms: float) -> float:
-    """A claimed speed that can be divided by; unknown ones count as those of a slow laptop."""
+    """Return a positive layer time; an unknown one counts as a slow laptop's."""
     return layer_ms if math.isfinite(layer_ms) and layer_ms > 0.0 else _UNKNOWN_LAYER_MS
 
 

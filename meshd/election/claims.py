@@ -1,8 +1,8 @@
-"""Who says it will take which range: rumours that stand for a while and then either became layers or went away.
+"""Claims and holds: leases on taking a range and on staying on one.
 
-A claim settles who *takes* when several nodes see the same gap. It is valid for ``claim_valid_s`` after it was last heard,
-is renewed by its owner, and is void when its progress stands still for ``stalled_s``, its owner is suspect, or a newer run of
-the owner was heard of. Claims never count as held layers for a request.
+A claim decides which node fills a gap that several see. Its owner renews it, and it expires ``claim_valid_s`` after it was last
+heard. It is void if progress stalls for ``stalled_s``, or its owner is suspect or has a newer run. Routing never counts claims as
+held layers.
 """
 
 from __future__ import annotations
@@ -74,24 +74,22 @@ class ClaimBook:
 
 
 # --- holds ------------------------------------------------------------------------------------------------------------
-# Who may leave: promises to stay, asked of a replica before a range is left.
-#
-# A node that leaves layers asks admitted replicas which together hold them to stay for ``hold_s``. One grants it only if it
-# holds them and is neither leaving nor asking itself; if both ask, the lower id wins and the other gives its own question up.
-# Without every answer there is no move. So two replicas of one range cannot both leave, whatever is lost or late.
+# Before leaving layers, a node asks admitted replicas that cover them to stay for ``hold_s``. A replica grants the hold only if
+# it has the layers and is neither leaving nor asking. If both ask, the lower id wins and the other withdraws. A move needs every
+# answer, so two replicas of a range cannot both leave, even if messages are lost or late.
 
 _MAX_GRANTS = 64
 
 
 class Grants:
-    """What this node has promised to keep."""
+    """The holds that this node has granted."""
 
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s
         self._until: dict[tuple[NodeId, LayerRange], float] = {}
 
     def grant(self, asker: NodeId, layers: LayerRange, now: float) -> bool:
-        """Promise, unless too many promises stand already."""
+        """Grant a hold, unless too many are active."""
         self._until = {key: until for key, until in self._until.items() if now < until}
         if len(self._until) >= _MAX_GRANTS and (asker, layers) not in self._until:
             return False
@@ -99,7 +97,7 @@ class Grants:
         return True
 
     def forbids(self, leaves: Sequence[LayerRange], now: float) -> bool:
-        """True while a promise covers any of these layers."""
+        """True while a hold covers any of these layers."""
         return any(
             now < until and part.start < held.end and held.start < part.end
             for (_, held), until in self._until.items()
@@ -110,7 +108,7 @@ class Grants:
 def whom_to_ask(
     leaves: Sequence[LayerRange], replicas: Mapping[NodeId, LayerRange]
 ) -> list[tuple[NodeId, LayerRange]] | None:
-    """Admitted replicas that together hold what is left, each with its part; None if they do not."""
+    """Return admitted replicas that cover ``leaves``, each with its part, or None."""
     asked: list[tuple[NodeId, LayerRange]] = []
     for part in leaves:
         at = part.start

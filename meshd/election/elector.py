@@ -1,13 +1,12 @@
-"""One node's part in the election: claims, loads, moves, as directives for the daemon.
+"""The election state machine of one node: decides when to claim, load, request holds and drop. Sans-I/O.
 
-A pure core: `room` (who is there), `receive` (claims and holds), what the daemon reports (`progressed`, `loaded`, `failed`,
-`dropped`), and `tick`, which is due at `deadline`. All return effects for the daemon to carry out. The core owns when to claim,
-load, ask and drop; it knows nothing of engines, links or gossip. Seconds on the daemon's monotonic clock.
+The inputs are `room`, `receive` (claims and holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and
+`tick`, due at `deadline`. All return effects. Times are monotonic seconds.
 
-The life of a range: claimed (rumoured, stands ``claim_s``) -> loading -> held. A move claims as well; where old and new fit
-beside each other the new range is loaded first, and the old one is dropped once a replica has promised to stay; else the promise
-comes first, then drop, load, and the old range again if that fails. A range inside the old one is there already: loading it is
-only to offer less, which gives the rest up, so here too the promise comes first, and nothing is dropped before or after.
+A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move also starts with a claim, and then:
+1. If both ranges fit at once: load the new one, get a hold from a replica, drop the old one.
+2. If they do not: get the hold, drop, load. If the load fails, reload the old range.
+3. If the new range is inside the old one: get the hold, then "load", which only shrinks the offer. Nothing is dropped.
 """
 
 from __future__ import annotations
@@ -26,15 +25,13 @@ from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
 
 # --- the room as the elector sees it ----------------------------------------------------------------------------------
-# What one node's elector sees of the room: adverts, and what changed when.
-#
-# Owns the two clocks that adverts alone do not tell: how long a free node has claimed nothing (then it is not waited for), and
-# how long a load has stood still (then it no longer counts).
+# Tracks two durations that adverts lack: how long a free node has claimed nothing, and how long a load has stalled. Past its
+# limit, each is ignored.
 
 
 @dataclass(frozen=True, slots=True)
 class RoomView:
-    """Adverts of everybody alive or suspect, this node's own among them; who is admitted here; who is suspect."""
+    """The adverts of all alive or suspect nodes, including this one, and the locally admitted and suspect ids."""
 
     adverts: tuple[Advert, ...]
     admitted: frozenset[NodeId] = frozenset()
@@ -54,7 +51,7 @@ class ViewHistory:
         self.suspects: frozenset[NodeId] = frozenset()
 
     def see(self, view: RoomView, now: float) -> bool:
-        """Take over a view. True when somebody came, went or (somebody else) changed range."""
+        """Store a view. True if a node joined or left, or a peer changed range."""
         before = {key: advert.offer.layers for key, advert in self._adverts.items()}
         was_known = self.mine is not None
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
@@ -85,7 +82,7 @@ class ViewHistory:
         return replace(Participant.of(self.mine), layers=layers)
 
     def replicas(self) -> dict[NodeId, LayerRange]:
-        """Admitted peers beyond suspicion and what they hold."""
+        """Return the ranges of admitted peers that are not suspect."""
         return {
             key: a.offer.layers
             for key, a in sorted(self._adverts.items())
@@ -96,7 +93,7 @@ class ViewHistory:
         }
 
     def served(self) -> list[LayerRange]:
-        """What the others hold now, proven here or not."""
+        """Return the peers' current ranges, admitted or not."""
         return [
             a.offer.layers
             for a in self._adverts.values()
@@ -104,7 +101,7 @@ class ViewHistory:
         ]
 
     def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
-        """The room without this node, as it will be: ranges held, being loaded, and claimed by whoever outranks this node."""
+        """Return the peers with their expected ranges: held, loading, or claimed with priority over this node."""
         claimed = {claim.node_id: claim for claim in claims}
         mine = (not started, moving, *order(self.device(None), self._settings))
         found: list[Participant] = []
@@ -195,7 +192,7 @@ class _Task:
     tries: int = 0
 
     def loads(self, layers: LayerRange) -> bool:
-        """These are the layers that it waits for."""
+        """True if the task is loading these layers."""
         return self.phase in {"loading", "restoring"} and self.layers == layers
 
 
@@ -238,14 +235,14 @@ class Elector:
     # --- what happens -------------------------------------------------------------------------------------------------
 
     def room(self, view: RoomView, now: float) -> list[Effect]:
-        """Who is there now. Whenever somebody comes, goes or changes range, this node thinks again soon."""
+        """Update the view. A join, leave or range change schedules an early decision."""
         if self._watch.see(view, now):
             soon = now + self._rng.uniform(0.1, 0.5)
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
         return []
 
     def receive(self, message: Claim | HoldRequest | HoldAnswer, source: NodeId, now: float) -> list[Effect]:
-        """A claim (from whoever passed it on), or a hold message from the peer itself."""
+        """Handle a claim (possibly relayed) or a peer's hold message."""
         if isinstance(message, Claim):
             if message.node_id != self.me:
                 self._claims.receive(message, now)
@@ -269,7 +266,7 @@ class Elector:
         return self._announce(task, now)
 
     def loaded(self, layers: LayerRange, now: float) -> list[Effect]:
-        """This range is loaded and proven. What is not wanted any more goes again: nobody else would."""
+        """Handle a loaded and verified range. Drop it if it is no longer wanted: nothing else would."""
         task = self._task
         if task is None or not task.loads(layers):
             return [] if layers == self.held else [Drop(layers)]
@@ -281,7 +278,7 @@ class Elector:
         return effects + self._hold(task, now)
 
     def failed(self, layers: LayerRange, now: float) -> list[Effect]:
-        """The load of this range did not work out."""
+        """Handle a failed load."""
         task = self._task
         if task is None or not task.loads(layers):
             return []
@@ -299,8 +296,10 @@ class Elector:
         return self._load(task, beside=False, now=now)
 
     def lost(self, layers: LayerRange, now: float) -> list[Effect]:
-        """The engine that served these layers died. What was loaded beside it serves from now on; what was still being loaded is
-        given up, as what was lost is back sooner."""
+        """Handle the death of the serving engine.
+
+        A range already loaded beside it takes over. A load in progress is abandoned, because the lost range reloads sooner.
+        """
         if layers != self.held:
             return []  # given up by now
         task, effects = self._task, list[Effect]()
@@ -365,7 +364,7 @@ class Elector:
         if move is None or self._grants.forbids(move.leaves, now):
             return []
         if move.why != "gap" and whom_to_ask(self._needed(move, now), self._watch.replicas()) is None:
-            return []  # nobody proven here could promise to stay: a claim would come to nothing, and so again and again
+            return []  # no admitted replica could grant a hold, so the claim would fail repeatedly
         return self._claim(move.layers, move.why, move, now)
 
     def _free_choice(self, now: float) -> Decision:
@@ -377,7 +376,7 @@ class Elector:
         return assign(self._spec, [*others, self._watch.device(None)], self._settings)[self.me]
 
     def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
-        """Fits, and fills something missing if anything is."""
+        """True if the range fits and, if there are gaps, covers part of one."""
         budget = weight_budget(self._watch.device(None).capacity_mb, self._settings)
         if layers.end > self._sizes.num_layers or self._sizes.bytes(layers.start, layers.end) > budget:
             return False
@@ -422,7 +421,7 @@ class Elector:
         choice = self._free_choice(now)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
-        # In a room where somebody arrives every second the answer could change for ever; one range too many is harmless.
+        # With a node joining every second, the choice might never settle. One range too many is harmless.
         patient = now - task.began < 3 * self._settings.claim_s
         if choice.layers != task.layers and patient:
             task.layers, task.why, task.due = choice.layers, choice.why, now + self._settings.claim_s
@@ -450,17 +449,17 @@ class Elector:
         return [*self._announce(task, now), Load(task.layers, beside, task.why)]
 
     def _in_place(self, task: _Task) -> bool:
-        """The move only offers less of what is held: nothing has to be loaded, and what is left is left by the load itself."""
+        """True if the move only shrinks the offer. Its `Load` loads nothing and releases the rest."""
         return task.move is not None and self.held is not None and self.held.covers(task.layers)
 
     def _is_loaded(self, layers: LayerRange) -> bool:
-        """More or less of the same engine: the one that serves goes on."""
+        """True if the serving engine can just widen or narrow its offer."""
         if self.held is None or self._loaded is None:
             return False
         return self._loaded.covers(layers) and (layers.covers(self.held) or self.held.covers(layers))
 
     def _loads_first(self, task: _Task) -> bool:
-        """The new range is loaded beside the old one before anybody is asked."""
+        """True if the new range loads beside the old one before holds are requested."""
         return task.move is not None and task.move.beside and not self._in_place(task)
 
     def _start_move(self, task: _Task, move: Move, now: float) -> list[Effect]:
@@ -470,13 +469,14 @@ class Elector:
         return self._ask(task, needed, now) if needed else self._promised(task, now)
 
     def _needed(self, move: Move, now: float) -> tuple[LayerRange, ...]:
-        """The layers for which somebody must promise to stay."""
+        """Return the layers that need a hold."""
         assert self.held is not None, "only holders move"  # noqa: S101 - checked by the callers
         if move.beside:
             return move.leaves
         replicas = counts((d.layers for d in self._others(now) if d.layers), self._sizes.num_layers)
-        # Layers nobody else has come along (or there would be no move), and while they reload the room misses nothing: it
-        # cannot answer anyway. Everything else needs a promise, from somebody who serves it and not only loads it.
+        # 1. Layers without another replica are in the new range too, or there would be no move. Reloading them costs nothing: the
+        #    room cannot answer anyway.
+        # 2. All others need a hold from a node that already serves them.
         sole = 0 in replicas[self.held.start : self.held.end]
         return move.leaves if sole else (self.held,)
 
@@ -507,7 +507,7 @@ class Elector:
         return [AnswerHold(asker, HoldAnswer(request.ask_id, granted)), *effects]
 
     def _promised(self, task: _Task, now: float) -> list[Effect]:
-        """Everybody asked stays: the old range may go."""
+        """All holds were granted: release the old range."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - the phases' invariant
         old = self.held
         if self._loads_first(task):
@@ -520,7 +520,7 @@ class Elector:
         return [Drop(old)]
 
     def _not_promised(self, task: _Task, now: float) -> list[Effect]:
-        """Nobody promised: stay. What was loaded beside the old range waits a little for another answer."""
+        """Stay, for lack of a hold. If the new range is already loaded, wait briefly and ask again."""
         task.open_asks.clear()
         if task.phase == "claimed" or not self._loads_first(task):
             return self._give_up(now, self._rng.uniform(0.5, 1.0) * self._settings.move_every_s)
@@ -530,7 +530,7 @@ class Elector:
         return []
 
     def _hold(self, task: _Task, now: float) -> list[Effect]:
-        """The range is this node's now. The claim runs out by itself, after everybody has seen the advert."""
+        """Mark the range as held. The claim expires after all peers have seen the advert."""
         if not self._is_loaded(task.layers):
             self._loaded = task.layers
         self.held, self._task, self._left, self._resume = task.layers, None, None, None

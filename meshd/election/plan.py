@@ -1,7 +1,7 @@
-"""A room that does not exist: who would hold what, what is missing, what happens without one device.
+"""Capacity planning for a hypothetical room: assignments, gaps, and the effect of losing a device.
 
-Owns the questions of ``meshd plan`` and ``meshd elect`` that need no live room. ``short_mb`` is capacity (weights and KV) that
-one more device would need to hold everything missing.
+Serves ``meshd plan`` and ``meshd elect`` without a live room. ``short_mb`` is the capacity (weights and KV) that one more device
+would need to fill all gaps.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ def plan(
     speeds: Sequence[float] = (),
     without: int | None = None,
 ) -> RoomPlan:
-    """Who holds what if these devices start in the same instant. ``speeds`` are relative, 1 by default.
+    """Return the assignment for devices that start together. ``speeds`` are relative, 1 by default.
 
-    ``without``: the same seats after that device is gone for good and nobody has moved yet.
+    ``without`` removes that device afterwards, before any rebalancing.
     """
     devices = [
         Participant(

@@ -1,15 +1,18 @@
-"""Whether a node that holds a range should hold another. A pure function of adverts, like `elect`.
+"""Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
 
-A move must make the room better: fewer uncovered layers; or, for a move elsewhere, fewer replicas missing to the target; or,
-with none more missing, a slowest layer faster by the margin among those it touches. No move uncovers a layer: a last
-replica only grows, or stays.
+A move must do one of these:
+1. Leave fewer layers uncovered.
+2. Reduce the replica deficit, by moving elsewhere.
+3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
-``others`` is the room as it will be, with what is being taken. Whether it answers now is another question (``answers``): who
-moves away serves its old range until it has the new one, so a gap to come is no reason to stop serving.
+No move uncovers a layer: a last replica only grows or stays.
 
-A boundary between two nodes shifts in two moves: the one with the lighter load grows into the other's range if both
-together would be faster by the margin, and then the other shrinks to that boundary because that alone makes it faster.
-Growing for any other reason would not pay: half a replica survives nobody's death and makes routes uneven.
+``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
+until it has the new one, so a future gap is no reason to stop serving.
+
+A boundary shifts in two moves. The less loaded node grows into its neighbour's range if the pair would be faster by the margin.
+The neighbour then shrinks, which alone makes it faster. Other growth does not pay: half a replica survives no failure and makes
+routes uneven.
 """
 
 from __future__ import annotations
@@ -25,8 +28,10 @@ from meshd.vocabulary import MB, LayerRange
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """``leaves``: layers given up, for which somebody must promise to stay. ``beside``: old and new fit at once.
-    ``why``: gap, thin or slow."""
+    """A move to ``layers``. ``why`` is gap, thin or slow.
+
+    ``leaves``: the layers given up, which need a hold. ``beside``: old and new fit at once.
+    """
 
     layers: LayerRange
     why: str
@@ -75,7 +80,7 @@ def still_worth(
 
 
 class _View:
-    """One node's room, with what stays when the node itself goes."""
+    """The room as one node sees it, with the coverage that remains without that node."""
 
     def __init__(
         self,
@@ -96,7 +101,7 @@ class _View:
         self.now = self.worth(self.old)
         self.answers = answers or self.now.uncovered == 0
         told = boundaries(d.layers for d in self.others if d.layers)
-        self.edges = {0, sizes.num_layers, *(edge for edge in told if edge < sizes.num_layers)}  # the others' word
+        self.edges = {0, sizes.num_layers, *(edge for edge in told if edge < sizes.num_layers)}  # as advertised
         self.lane = sizes.bytes(0, sizes.num_layers) <= lane_budget(mine.capacity_mb, settings)
 
     def worth(self, layers: LayerRange) -> _Worth:
@@ -105,7 +110,7 @@ class _View:
         return _Worth(held.count(0), deficit(held, target), min(target, *held))
 
     def reachable(self) -> Iterable[LayerRange]:
-        """Ranges within the budget that begin at somebody's edge (or at a gap, or inside the old range) or grow the old."""
+        """Return ranges within budget that start at a boundary, at a gap or inside the old range, or that extend it."""
         budget = weight_budget(self.mine.capacity_mb, self.settings)
         whole = LayerRange(0, self.sizes.num_layers)
         if self.lane:
@@ -137,7 +142,7 @@ class _View:
         return Move(new, why, _difference(self.old, new), self._beside(new)) if why else None
 
     def fits(self, new: LayerRange) -> bool:
-        """Within the budget, and nobody misses what is left."""
+        """True if ``new`` is within budget and uncovers no layer."""
         within = self.sizes.bytes(new.start, new.end) <= weight_budget(self.mine.capacity_mb, self.settings)
         return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
 
@@ -171,19 +176,18 @@ class _View:
         return "slow" if pays else ""
 
     def _thickens(self, new: LayerRange, after: _Worth) -> bool:
-        """Elsewhere enough layers get a replica that they lack; a range that only grows or shrinks is judged by speed."""
+        """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""
         elsewhere = not self.old.covers(new) and (self.lane or not new.covers(self.old))
         return elsewhere and self.now.deficit - after.deficit >= max(1, len(new) // 5)
 
     def _regretted(self, new: LayerRange) -> bool:
-        """From ``new`` this node would move on to where replicas are missing: what it has given up there it would miss, and come
-        back for the sake of speed, and so for ever."""
+        """True if the node would oscillate: leave ``new`` to add missing replicas, then return for speed."""
         mine = replace(self.mine, layers=new)
         there = _View(self.sizes, mine, self.others, self.settings, answers=self.answers, loaded=self.loaded)
         return any(there.fits(other) and there._thickens(other, there.worth(other)) for other in there.reachable())
 
     def _speedup(self, new: LayerRange) -> float:
-        """What the move makes of the slowest layer it touches; for a growing range, once the neighbour has shrunk."""
+        """Return the speed-up of the slowest affected layer; for growth, after the neighbour has shrunk."""
         if new.covers(self.old):
             return max((self._pair_gain(new, other) for other in self.others), default=0.0)
         return self._gain(new, self.passes, self.old)

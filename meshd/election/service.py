@@ -1,8 +1,7 @@
-"""The election's shell: feeds the elector what this node sees, and carries out what it decides.
+"""The election service: feeds the elector, performs its effects, and persists the last range.
 
-Owns the timer, the hold questions over links, and the translation between adverts and claims. A claim travels in the owner's
-advert (`loading`, stage ``claimed``): adverts are signed by their owner and reach everybody as rumours, which is all that a claim
-needs, so it has no message of its own.
+Owns the timer, hold requests over links, and the translation between adverts and claims. A claim travels in its owner's advert
+(`loading`, stage ``claimed``). Adverts are signed and gossiped to all nodes, so claims need no message of their own.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class ElectionService:
 
     @property
     def reason(self) -> str:
-        """Why this node holds nothing, if there is something to say."""
+        """Why this node holds no layers, or an empty string."""
         decision = self._elector.decision
         if decision.why == "small":
             need_mb = smallest_layer_mb(self._spec, self._settings)
@@ -104,7 +103,7 @@ class ElectionService:
             self.changed.emit()
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """A peer asks whether this node stays. Raises what a damaged question is."""
+        """Answer a peer's hold request. Raises BadFrame if it is malformed."""
         request = HoldRequest.read_untrusted(message)
         self._carry(self._elector.receive(request, peer, trio.current_time()))
         answer = self._answers.pop(request.ask_id, HoldAnswer(request.ask_id, granted=False))
@@ -170,14 +169,14 @@ class ElectionService:
         self._sleep.deadline = min(self._sleep.deadline, self._elector.deadline())
 
     def _remember_held(self) -> None:
-        """Written when it changes, and not forgotten when an engine dies: that range is what this node comes back to."""
+        """Persist the held range when it changes. It outlives an engine crash, so the node returns to it."""
         held = self._elector.held
         if held is not None and held != self._remembered:
             self._remembered = held
             self._changed_range.set()
 
     async def _write_ranges(self) -> None:
-        """In a thread: the disk may have a whole model to write before it syncs a line, and whoever stands still is suspect."""
+        """Write ranges in a thread: fsync may wait behind a whole model, and a stalled node becomes suspect."""
         while True:
             await self._changed_range.wait()
             self._changed_range = trio.Event()
@@ -198,7 +197,7 @@ class ElectionService:
                     self._look()  # what was a gap when the question went out may be filled
                     self._carry(self._elector.receive(given, peer, trio.current_time()))
         except MeshdError:
-            pass  # no answer: the elector's own deadline says what that means
+            pass  # no answer: the elector's timeout handles it
 
     def _set_claim(self, claim: Claim) -> None:
         self._show_claim(Loading(claim.layers, "claimed", claim.progress) if claim.layers is not None else None)
@@ -212,8 +211,10 @@ class ElectionService:
 
 
 def taking_part(directory: Directory) -> list[Member]:
-    """Who counts in the election: whoever is present, was not refused and speaks our wire. Nobody asks a node whose layers
-    compute wrongly, or whose version is too far away; counted as a replica it would keep its range from being filled."""
+    """Return the members that count in the election: present, not refused, and wire-compatible.
+
+    Refused and incompatible nodes get no requests. Counting them as replicas would leave their ranges unfilled.
+    """
     return [
         member
         for member in directory.members.values()
@@ -242,7 +243,7 @@ RANGE_FILE: Final = "range.json"
 
 
 def read_last_range(state: Path, digest: str) -> LayerRange | None:
-    """What was held of this model; None when it was another one or nothing, or the file is damaged."""
+    """Return the last range held of this model; None if there is none or the file is damaged."""
     try:
         document = json.loads((state / RANGE_FILE).read_bytes())
         if document["digest"] == digest:
@@ -253,6 +254,6 @@ def read_last_range(state: Path, digest: str) -> LayerRange | None:
 
 
 def write_last_range(state: Path, digest: str, layers: LayerRange) -> None:
-    """Remember. A disk that refuses costs a reboot an election, no more."""
+    """Save the range. A failed write only costs an election after the next reboot."""
     with contextlib.suppress(OSError):
         write_whole(state / RANGE_FILE, json.dumps({"digest": digest, "layers": layers.json()}).encode())
