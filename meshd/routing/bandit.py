@@ -1,11 +1,12 @@
-"""The planner of the daemon: candidates from the directory, drawn by a bandit, penalties and load applied.
+"""The multi-armed bandit route planner, with route signatures, penalties, pinned routes and the routing table.
 
-Owns what one entry knows about routes: arms, epochs, penalties, its own outstanding requests. Decides nothing about sessions
-and does no I/O. Time is an argument; randomness is seeded at construction.
+Owns one entry's arms, epochs, penalties and outstanding requests. It handles no sessions or I/O. Time is an argument; randomness
+is seeded at construction.
 
-A candidate is *clean* when no hop is suspect, jammed or penalised. While there is a clean one, only those are drawn. If there
-is none, penalties and doubts are overruled: the fewest hops that may be gone, the fewest jammed ones, then the longest-advancing
-(``greedy-fallback``). A request is refused only when layers have no live, admitted holder at all.
+A candidate is *clean* when no hop is suspect, jammed or penalised.
+1. If there are clean candidates, one of them is drawn.
+2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
+3. A request is refused only when some layer has no live, admitted holder.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 
 def label(directory: Directory, digest: str, hops: Route) -> str:
-    """``smollm2-135m|n1[0:15]->n2[15:30]``: what is shown. Names may change, and two nodes may share one."""
+    """Return the display signature, ``smollm2-135m|n1[0:15]->n2[15:30]``. Names may change or repeat."""
     models = (
         m.advert.offer.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.offer.model
     )
@@ -38,15 +39,14 @@ def label(directory: Directory, digest: str, hops: Route) -> str:
 
 
 def arm_key(digest: str, hops: Route) -> str:
-    """What statistics are filed under: stable across renames and restarts of a node."""
+    """Return a route's statistics key, stable across renames and restarts."""
     return f"{digest}|" + "->".join(hop.node_id + hop.layers.signature() for hop in hops)
 
 
 # --- penalties --------------------------------------------------------------------------------------------------------
-# Who lost whom lately. A lost pair is avoided for `PENALTY_S`; a node only once two reporters lost it.
-#
-# One reporter's trouble may be its own cable, so it must not take a node away from everybody. Penalties order choices; they
-# never leave a request without a route (see `bandit`). Bounded: expired pairs go with every report.
+# After a loss, the pair (reporter, node) is avoided for `PENALTY_S`. The node itself is avoided only after two reporters lost it,
+# because one may have a bad cable. Penalties only rank routes and never leave a request without one. Each report prunes expired
+# pairs.
 
 PENALTY_S: Final = 30.0
 _MAX_PAIRS: Final = 4096
@@ -77,7 +77,7 @@ class Penalties:
         return frozenset(node for node, reporters in seen.items() if reporters >= 2)
 
     def touched(self, now: float) -> frozenset[NodeId]:
-        """Nodes that anybody lost: the last to be asked when it is open who will send to them."""
+        """Return the nodes that any reporter lost. They rank last when the sender is not yet known."""
         return frozenset(node for (_, node), until in self._until.items() if now < until)
 
 
@@ -86,7 +86,7 @@ class Penalties:
 
 
 def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tuple[NodeId, ...]) -> Route:
-    """Each hop starts at the previous end and runs as far as its node holds layers. Raises BadRoute saying what is wrong."""
+    """Build a pinned route: each hop runs from the previous end to the end of its node's range. Raises BadRoute."""
     at = 0
     hops: list[Hop] = []
     for node_id in pinned:
@@ -155,13 +155,12 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 # --- the planner ------------------------------------------------------------------------------------------------------
 
 CANDIDATES: Final = 8
-_DOUBT: Final = 0.1  # what a doubtful hop leaves of a prior: shown, hardly ever the best
+_DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
 
 
 @dataclass(slots=True)
 class _Room:
-    """What is remembered of one model's room: its epoch and the last search, which holds while nobody comes or goes, with how
-    many requests began on each route since then."""
+    """Per-model state: the epoch, the last search (valid until holders change), and requests per route since then."""
 
     topology: Topology = field(default_factory=Topology)
     searched: object = None
@@ -241,19 +240,19 @@ class BanditPlanner:
         return cover(holders, layers, self._rng, cost)
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """``reporter`` lost ``node``: the pair for 30 s, the node itself only when two reporters lost it."""
+        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
         self._last_now = now
         self._penalties.report(node, reporter, now)
 
     def begin(self, route: PlannedRoute, now: float) -> None:
-        """A request starts on it."""
+        """Count a request as outstanding."""
         self._last_now = now
         self._room(route.digest).begun[route.hops] += 1
         for hop in route.hops:
             self._outstanding[hop.node_id] = self._outstanding.get(hop.node_id, 0) + 1
 
     def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
-        """What came of it. The speed belongs to the route that ran; a planned route that did not last has failed."""
+        """Record the outcome. The speed goes to the route that ran; a replaced route counts as failed."""
         self._last_now = now
         for hop in route.hops:
             left = self._outstanding.get(hop.node_id, 0) - 1
@@ -410,7 +409,7 @@ def _doubt(member: Member, penalised: bool) -> float:
 
 
 def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
-    """A holder's doubt, when somebody lost it lately too."""
+    """Return a holder's doubt, including recent losses."""
     return max(holder.doubt, GONE if holder.node_id in lost else 0.0)
 
 

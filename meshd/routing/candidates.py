@@ -1,12 +1,10 @@
-"""Routes that exist: every chain of holders from layer 0 to the model's end, and covers of one lost range.
+"""Route search: candidate chains over the whole model, covers of a lost range, and their speed prior.
 
-Owns the search only. Knows nothing of measurements, requests or clocks; randomness is an argument and decides among equals
-only, so that entries do not all pick the same replica.
+Randomness is an argument and only breaks ties, so that entries do not all pick the same replica.
 
-A hop starts where the previous one ended and runs to the end of what its node holds, so a node takes part *inside* a wider
-range too (a node with 0..40 serves 22..40 after a 0..22 hop), no node can come twice, and each start is the previous end by
-construction. The search is bounded: up to `ENUMERATED` routes are listed in full, of a larger room `SPREAD` to `ENUMERATED`
-are drawn that use as many different nodes as possible.
+A hop runs from the previous hop's end to the end of its node's range. So a node with 0..40 serves 22..40 after a 0..22 hop, and
+no node appears twice. Up to `ENUMERATED` routes are listed in full. A larger room yields `SPREAD` to `ENUMERATED` routes over as
+many different nodes as possible.
 """
 
 from __future__ import annotations
@@ -29,8 +27,10 @@ _STEPS: Final = 50_000  # looked at in one search, about 20 ms
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A node that may serve layers. ``doubt``: 0 for none, `SLOW` for jammed, `GONE` for suspect or penalised; whoever has
-    any is wanted only when nobody else is left, and then the slow rather than the gone."""
+    """A node that may serve layers.
+
+    ``doubt`` is 0, `SLOW` (jammed) or `GONE` (suspect or penalised). Doubtful holders are a last resort, slow before gone.
+    """
 
     node_id: NodeId
     layers: LayerRange
@@ -78,7 +78,7 @@ def routes(holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Rout
 def cover(
     holders: Sequence[Holder], layers: LayerRange, rng: Random, cost: Callable[[Holder, Hop], tuple[float, ...]]
 ) -> Route | None:
-    """The hops over exactly ``layers`` with the lexicographically least sum of ``cost``; None if nobody covers them."""
+    """Return the hops over exactly ``layers`` with the lexicographically least total ``cost``, or None."""
     graph = _Graph(_shuffled(holders, rng), layers)
     best: dict[int, tuple[tuple[float, ...], Route]] = {layers.end: ((), ())}
     for start in graph.backwards():
@@ -102,7 +102,7 @@ def _shuffled(holders: Sequence[Holder], rng: Random) -> list[Holder]:
 
 
 class _Graph:
-    """Positions that a route can reach and who continues from each."""
+    """The reachable layer positions, and the holders that continue from each."""
 
     def __init__(self, holders: Sequence[Holder], layers: LayerRange) -> None:
         self.layers = layers
@@ -169,7 +169,7 @@ class _Graph:
         return sum(len(steps) for _, steps in self._steps())
 
     def _steps(self) -> list[tuple[int, list[tuple[Holder, int, float]]]]:
-        """Positions from the end, each with who gets on from there to where a route can be finished, and how fast."""
+        """Return positions, last first, each with the (holder, end, speed) steps that can complete a route."""
         if not self._speeds:
             self._speeds = [
                 (
@@ -216,11 +216,8 @@ def _ordered(found: list[Route], layer_ms: dict[NodeId, float]) -> list[Route]:
 
 
 # --- the prior --------------------------------------------------------------------------------------------------------
-# How fast a hop should be before anybody measured it.
-#
-# Owns the arithmetic from a member's own claim (``layer_ms_1``), its health and its claim ratio to milliseconds a layer. A
-# route's prior is that of its slowest hop: under load a chain delivers what its slowest stage does. Unknown, zero, negative or
-# non-finite claims count as `UNKNOWN_LAYER_MS`; nothing here divides by zero.
+# An unmeasured hop's speed follows from the member's claim (``layer_ms_1``), health and claim ratio. A route's prior is that of
+# its slowest hop, the bottleneck under load. Unknown, non-positive or non-finite claims count as `UNKNOWN_LAYER_MS`.
 
 UNKNOWN_LAYER_MS: Final = 5.0  # a slow laptop's decode row; only has to lie among the values that devices really claim
 _FASTEST_LAYER_MS: Final = 1e-4

@@ -1,4 +1,4 @@
-"""Route statistics over a restart: read at the start (all of it stale then), written each minute and at the end."""
+"""Persists route statistics: loaded as stale at start, saved every minute and at shutdown."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_BYTES: Final = 1 << 20
 
 
 async def remember_routes(planner: Planner, state: Path) -> None:
-    """Run until cancelled. A damaged or missing file is an empty one; a disk that refuses loses statistics, nothing else."""
+    """Persist statistics until cancelled. A damaged or missing file counts as empty; write errors are ignored."""
     path = state / FILE
     with contextlib.suppress(OSError, ValueError):
         if path.stat().st_size <= MAX_BYTES:

@@ -1,9 +1,7 @@
-"""Measured against claimed speed, node by node. Pure.
+"""Overclaim detection: compares each node's measured speed with its advertised `Capability.layer_ms_1`. Pure.
 
-A node says how many milliseconds a layer takes it (`Capability.layer_ms_1`); answers tell what its hops really took. The ratio,
-claimed over measured milliseconds, is known after 20 hops that were not jammed: the median of the last 20, so that a single
-slow one says nothing. A node below a third overclaims: it is shown, and routes and the election count it with the measured
-speed.
+The ratio is claimed over measured milliseconds. It is the median of the last 20 unjammed hops, so one outlier has no effect, and
+is unknown before that. A node below a third overclaims: it is flagged, and routing and the election use its measured speed.
 """
 
 from __future__ import annotations
@@ -34,8 +32,7 @@ def as_delivered(member: Member) -> Advert:
 
 
 class Overclaims:
-    """The last hops of each node's engine. ``run`` is that engine: epoch and generation, as each run of a node counts its engines
-    from one."""
+    """Recent speed ratios per node. ``run`` identifies an engine by epoch and generation; generations restart each run."""
 
     def __init__(self) -> None:
         self._seen: dict[NodeId, tuple[Run, deque[float]]] = {}
@@ -43,7 +40,7 @@ class Overclaims:
     def add(
         self, node: NodeId, run: Run, layers: LayerRange, *, compute_ms: float, claimed_ms: float, tokens: int
     ) -> None:
-        """An answer's hop: mean ``compute_ms`` a token over ``layers``; ``claimed_ms`` a layer. Without a claim, nothing."""
+        """Record a hop: mean ``compute_ms`` per token over ``layers``, ``claimed_ms`` per layer. Ignored without a claim."""
         if tokens < MIN_TOKENS or not compute_ms > 0.0 or not claimed_ms > 0.0:
             return
         known, ratios = self._seen.get(node, (run, deque[float](maxlen=HOPS)))
@@ -55,6 +52,6 @@ class Overclaims:
         self._seen[node] = run, ratios
 
     def ratio(self, node: NodeId, run: Run) -> float | None:
-        """Measured over claimed speed of this run; None before there is enough to say."""
+        """Return measured over claimed speed for this run; None with too few samples."""
         known, ratios = self._seen.get(node, (run, deque[float]()))
         return median(ratios) if known == run and len(ratios) == HOPS else None

@@ -1,4 +1,4 @@
-"""The contract between whoever runs a request and whoever knows good routes."""
+"""The route planner interface, used by the code that runs requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route
 
 @dataclass(frozen=True, slots=True)
 class PlannedRoute:
-    """A route and why it was taken (``routing`` in an answer). ``digest`` is the model's; what came of it is filed under it."""
+    """A route and why it was chosen (``routing`` in an answer). Its outcome is recorded under the model's ``digest``."""
 
     hops: Route
     mode: str
@@ -21,8 +21,7 @@ class PlannedRoute:
 
 
 class Planner(Protocol):
-    """Chooses routes from a directory and learns from what came of them. Pure: time and randomness are inside it only as
-    arguments given at construction or here."""
+    """Chooses routes from a directory and learns from their outcomes. Pure: time and randomness are passed in."""
 
     def choose(
         self, directory: Directory, digest: str, num_layers: int, *, pinned: tuple[NodeId, ...] = (), now: float
@@ -40,12 +39,11 @@ class Planner(Protocol):
         arith: str,
         now: float,
     ) -> Route | None:
-        """Hops that cover exactly ``layers`` without the nodes in ``avoid`` (penalised nodes last, same ``arith`` first);
-        None if nobody is left."""
+        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first."""
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """``reporter`` lost ``node``: the pair for 30 s, the node itself only when two reporters lost it."""
+        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
         ...
 
     def begin(self, route: PlannedRoute, now: float) -> None:
@@ -53,7 +51,7 @@ class Planner(Protocol):
         ...
 
     def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
-        """What came of it: ``ran`` is the route that really produced the tokens."""
+        """Record the outcome. ``ran`` is the route that produced the tokens."""
         ...
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""Which candidate the next request takes: cold, scout or exploit.
+"""The explore/exploit policy: picks the next request's route in cold, scout or exploit mode.
 
-Pure arithmetic over candidates that already carry everything known about them. `draw_of` says with what probability each is
-taken, `Draw.pick` takes one; the table of ``/v1/routing`` shows the same numbers that a request is drawn by.
+Pure arithmetic over candidates that already carry everything known about them. `draw_of` returns their probabilities and
+`Draw.pick` takes one; the table of ``/v1/routing`` shows the same numbers that a request is drawn by.
 
 * nothing sampled: the best prior (``cold``);
 * with probability ``explore_share``, if anything is unproven: the least measured, prior breaks ties (``scout``);
@@ -43,12 +43,12 @@ class Candidate:
 
     @property
     def prior(self) -> float:
-        """What this route promises the next request."""
+        """The prior speed, adjusted for load."""
         return self.prior_tps / (1 + self.outstanding)
 
     @property
     def speed(self) -> float:
-        """What this route delivered, as far as the next request gets it."""
+        """The measured speed, adjusted for failures and load."""
         return (self.arm.tps or 0.0) * self.arm.success / (1 + self.outstanding)
 
 
@@ -100,7 +100,7 @@ def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: flo
 
 
 def _least_running(candidates: Sequence[Candidate]) -> list[int]:
-    """All but those for which there is an equal one with less running."""
+    """Return the indices of candidates that have no less loaded equal."""
 
     def gives_way(one: Candidate) -> bool:
         return any(

@@ -1,4 +1,4 @@
-"""What routes really delivered: one arm per route, keyed by node ids and ranges.
+"""Route statistics: one bandit arm per route, keyed by node ids and ranges.
 
 Owns the measurements and the topology epoch they belong to. Units: ``tps`` is end-to-end tokens/s of a finished answer,
 ``mass`` the number of samples, each halved every ``half_life_s``. Invariants: an arm's ``tps`` survives decay and epoch
@@ -55,7 +55,7 @@ class ArmStats:
         self._arms: dict[str, Arm] = {}
 
     def record(self, key: str, *, tokens: int, seconds: float, epoch: int, now: float) -> None:
-        """An answer that came to its end. Too few tokens say nothing about speed and change nothing."""
+        """Record a finished answer, unless it is too short to measure speed."""
         if tokens < self._min_sample_tokens or not math.isfinite(seconds) or seconds <= 0.0:
             return
         arm = self._touch(key, now)
@@ -143,9 +143,9 @@ class ArmStats:
 
 
 class Topology:
-    """The epoch of one model's room. Moves when somebody proven comes, goes or changes its range.
+    """The topology epoch of one model. It advances when an admitted holder joins, leaves or changes range.
 
-    Suspicion and load do not move it: a suspect either refutes or dies, and only the death is news.
+    Load and suspicion do not advance it: a suspect either refutes or dies, and only its death counts.
     """
 
     def __init__(self) -> None:
