@@ -1,5 +1,5 @@
-"""HTTP: the server, the routes, and everything that clients see of a node.
+"""The HTTP API: server, routes and client-facing documents.
 
-Built by the daemon: a `Node` (what the API needs of it), `Guards` (who may call), an `App`, listeners from `listen` and an
+The daemon builds an `ApiNode` (the node's interface), `Guards` (access control), an `App`, listeners from `listen` and an
 `HttpServer`.
 """

@@ -1,8 +1,7 @@
-"""An answer under way: the chain's ids joined with their text and the stop strings.
+"""A running answer (incremental detokenization, stop strings) and its final report.
 
-Owns the order of things: ids are turned into text as they come, an end token never shows, a stop string ends the answer at the
-token that completes it. Text that is held back (half a character, what may become a stop string) comes with a later piece or
-with the last one. Raises what the chain raises.
+Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it.
+Held-back text (a partial character or a possible stop string) comes with a later piece. Errors of the chain propagate.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class AnswerStream:
         return self.started.session
 
     async def prime(self) -> None:
-        """Take the forced ids as said already, then wait for the first piece: until it is there, an error is still a status."""
+        """Consume the forced ids, then wait for the first piece. Until it arrives, an error can still set the HTTP status."""
         if self._request.forced:
             await self._read(list(self._request.forced))
         self._first_piece = await self._next()
@@ -93,7 +92,7 @@ class AnswerStream:
         return piece
 
     async def _next(self) -> TextDelta | None:
-        """The next piece with anything in it; None at the end."""
+        """Return the next non-empty piece; None at the end."""
         if self._stopped():  # by forced ids
             await self._stop()
             return None
@@ -140,7 +139,7 @@ class AnswerStream:
         """End the answer for a stop string, with the chain's report if it gives one."""
         self.finish_reason = "stop"
         self._events.stop()
-        # The text is complete: neither silence nor an error of the chain takes that back.
+        # The text is complete, so a timeout or chain error no longer matters.
         with trio.move_on_after(_REPORT_S), suppress(MeshdError):
             async for event in self._events:
                 if isinstance(event, Finished):
@@ -162,8 +161,8 @@ async def _read(detokenizer: Detokenizer, text: Text, ids: Sequence[int], eos_id
 
 
 async def last_words(text: Text, request: GenerationRequest, stops: tuple[str, ...]) -> tuple[str, str]:
-    """How an answer ends whose ids the client has all (``forced``): the text that was held back until nothing could follow,
-    which the client may lack, and the finish reason."""
+    """Return the held-back text and finish reason of an answer whose ids are all ``forced``. The client may still lack that
+    text."""
     detokenizer = Detokenizer(stops)
     await _read(detokenizer, text, request.forced, request.eos_ids)
     rest = detokenizer.finish()
@@ -172,7 +171,7 @@ async def last_words(text: Text, request: GenerationRequest, stops: tuple[str, .
 
 
 def _no_report(started: Started) -> Finished:
-    """What is known of an answer from its start alone."""
+    """Return a provisional report from the start event."""
     hops = tuple(HopReport(hop.node_id, hop.layers) for hop in started.route)
     return Finished("", hops, started.routing or RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0))
 
@@ -181,7 +180,7 @@ def _no_report(started: Started) -> Finished:
 async def answering(
     chain: Chain, text: Text, request: GenerationRequest, stops: tuple[str, ...]
 ) -> AsyncIterator[AnswerStream]:
-    """Run a request. Inside, its first tokens are there (or it has ended); leaving cancels it everywhere."""
+    """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
     async with chain.generate(request) as events:
         started = await anext(events, None)
         if not isinstance(started, Started):
@@ -192,7 +191,6 @@ async def answering(
 
 
 # --- the report of a finished answer ----------------------------------------------------------------------------------
-# How a finished answer is told: route, routing, recoveries, timings, and the headers made of them. Pure.
 
 
 def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str, Any]]:
@@ -211,7 +209,7 @@ def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str
 
 
 def answer_fields(started: Started, finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
-    """The event ``answer``: how a request of this entry was computed, nothing of what it said."""
+    """Fields of the ``answer`` event: how a request was computed, without its content."""
     rate = finished.timings.tokens_per_s
     stalls = f", {len(finished.recoveries)} recovered" if finished.recoveries else ""
     names = " -> ".join(directory.label(hop.node_id) for hop in finished.route)
@@ -244,7 +242,7 @@ def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> lis
 
 
 def timings_json(timings: Timings) -> dict[str, Any]:
-    """``timings``; drafts only where there were some."""
+    """``timings``, with speculative decoding counts if there were drafts."""
     document: dict[str, Any] = {
         "ttft_ms": round(timings.ttft_ms, 2),
         "total_ms": round(timings.total_ms, 2),
@@ -281,5 +279,5 @@ def answer_headers(report: Finished, directory: Directory) -> Headers:
 
 
 def started_headers(report: Finished, ttft_ms: float) -> Headers:
-    """What can be said before a streamed answer's first token."""
+    """The headers known before a stream's first token."""
     return (*route_headers(report.routing), ("Server-Timing", f"ttft;dur={ttft_ms:.1f}"))

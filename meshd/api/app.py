@@ -1,9 +1,8 @@
-"""The HTTP interface of a node: one table of routes, and what every request passes before its handler.
+"""The HTTP application: the route table, request checks and handlers.
 
-In this order: Host and Origin, the path, the method, the key's right; then the body is read (`http`), then the handler runs.
-A request that this node cannot own is passed on to one of the room that can.
-
-Owns no state but two counts: requests owned and event streams open.
+Checks run in this order: Host and Origin, path, method, the key's right. Then `connection` reads the body and the handler runs. A
+request that this node cannot own is forwarded to one that can. The only state is two counts: owned requests and open event
+streams.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ _MODEL_PATH = "/v1/models/"
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Who answers a path. ``live``: an endless stream, so there is no HEAD. ``health``: answered on a reserve connection.
+    """An HTTP route. ``live``: an endless stream, so there is no HEAD. ``health``: answered on a reserve connection.
     ``body_bytes`` None: the server's own limit."""
 
     method: str
@@ -66,7 +65,7 @@ class Route:
 
 
 class WrongMethod(MethodNotAllowed):
-    """Tells which methods the path has."""
+    """A 405 with an Allow header."""
 
     def __init__(self, message: str, allow: str) -> None:
         super().__init__(message)
@@ -89,7 +88,7 @@ class App:
 
     @property
     def in_flight(self) -> int:
-        """Requests that this node owns or passes on now."""
+        """Requests that this node owns or forwards now."""
         return self._owned.used
 
     @property
@@ -128,7 +127,7 @@ class App:
     # --- before the handler -------------------------------------------------------------------------------------------
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
-        """Who answers a request and how large its body may be. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
+        """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         self.guards.page(head, authority)
         route = self._find(head)
         tenant = self.guards.access.tenant(head, route.needs)
@@ -156,7 +155,7 @@ class App:
         return route
 
     async def take_over(self, request: Request, writer: Writer) -> Response | None:
-        """Answer a request that another node of the room passed on; that node has checked its key. Raises MeshdError."""
+        """Answer a forwarded request. The forwarding node has checked its key. Raises MeshdError."""
         route = self._find(request)
         if route.needs is not Right.INFER:
             raise NotFound(f"{request.path[:200]} is not passed on")
@@ -167,8 +166,10 @@ class App:
     def _owner(
         self, run: _Owned, dialect: Dialect, deadline_s: Callable[[Fields], float | None] = lambda _fields: None
     ) -> Handler:
-        """A handler that reads the body, finds who can own the request, and counts it while it runs. A request with a deadline
-        waits for a node that starts; a stream gives signs of life meanwhile."""
+        """Return a handler that parses the body, runs or forwards the request, and counts it meanwhile.
+
+        A request with a deadline waits for a starting node. A stream sends keep-alives during the wait.
+        """
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = read_json(request.body)
@@ -206,7 +207,7 @@ class App:
         return handler
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
-        """Let another node answer: this one has no text side, or serves another model."""
+        """Forward the request: this node has no tokenizer, or serves another model."""
         digest = self._digest_of(model) if model else ""
         if self._node.pass_on is None or request.passed_on:
             raise not_ready(self._node)
@@ -216,10 +217,10 @@ class App:
         except NoOtherEntry:
             if owner(self._node) is not None:  # of another model
                 raise
-            raise not_ready(self._node) from None  # why this one cannot is what there is to cure
+            raise not_ready(self._node) from None  # this node's own reason is the one to fix
 
     def _meant(self, model: str) -> str:
-        """The room's own name for a model that was named in another way (see `find_model`), else ``model``."""
+        """Return the room's name for a model alias (see `find_model`), else ``model``."""
         spec = self._node.spec()
         if model == "" or (spec is not None and model in (spec.name, spec.digest)):
             return model
@@ -229,14 +230,14 @@ class App:
         return [hive.model for hive in views.known_models(*self._view())]
 
     def _digest_of(self, model: str) -> str:
-        """Which model is meant. Raises StageUnavailable if it is known here but lacks layers, ModelNotFound if it is not."""
+        """Return the model's digest. Raises StageUnavailable if it lacks layers, ModelNotFound if it is unknown."""
         spec = self._node.spec()
         meant = [hive for hive in views.known_models(*self._view()) if model in (hive.model, hive.digest)]
         for hive in meant:
             if hive.whole:
                 return hive.digest
         if owner(self._node) is None and spec is not None and model in (spec.name, spec.digest):
-            return spec.digest  # whoever owns the request knows best for which layers it is worth waiting
+            return spec.digest  # the owning entry decides which layers are worth waiting for
         if meant:
             raise StageUnavailable(list(meant[0].missing))
         hint = nearest_model(model[:200], self._names()) or "; GET /v1/models lists what is"
@@ -342,8 +343,10 @@ class App:
 
 
 def nearest_path(path: str, known: Iterable[str]) -> str | None:
-    """The known path that a wrong one means: without a part in front (``/v1``) or with one too many, with slashes too many, in
-    other letters, or with a typing error. None where it means none."""
+    """Return the known path closest to a wrong one, or None.
+
+    Handles a missing or extra prefix (``/v1``), extra slashes, wrong case and typos.
+    """
     words = [word for word in path[:200].lower().split("/") if word]
     found = []
     for each in known:
@@ -356,7 +359,7 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
 
 
 def _no_body(request: Request) -> None:
-    """An empty body or any JSON object; garbage is an error even where nothing is read from it."""
+    """Require an empty body or a JSON object, although the body is unused."""
     if request.body.strip():
         read_json(request.body)
 

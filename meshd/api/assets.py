@@ -1,6 +1,6 @@
-"""The dashboard's files, read once: a page, its scripts, its style. They hold nothing of the room, so they need no key.
+"""The dashboard's static files, read once. They contain no room data, so they need no key.
 
-The page may run its own scripts only and talk to this node only; everything that it shows is put into the document as text.
+The Content Security Policy allows only the page's own scripts and connections to this node. All data is inserted as text.
 """
 
 from __future__ import annotations

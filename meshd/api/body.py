@@ -1,6 +1,6 @@
-"""From a request's body to a `GenerationRequest`: what `/chain` and `/v1/*` have in common.
+"""Request body parsing shared by `/chain` and `/v1/*`, for building a `GenerationRequest`.
 
-Pure but for asking the text side for token ids. Everything that can be wrong with a request is found here, before any hop.
+Pure except for tokenizer calls. All validation happens here, before any hop.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.vocabulary import ModelSpec
 
 MAX_MESSAGES = 4096
 _CHARS_PER_TOKEN = 8  # twice what usual text has
-_CUT_TOKENS = 16  # so many more than the whole text has may its cut beginning have
+_CUT_TOKENS = 16  # a truncated text may have this many more tokens than the whole
 ROLES = ("system", "user", "assistant", "developer")
 
 
@@ -34,7 +34,7 @@ class EntryModel:
 
 @dataclass(frozen=True, slots=True)
 class ParsedRequest:
-    """A request that can be run. ``max_tokens`` in it is cut to the context. ``stops`` are the API's business."""
+    """A validated request, with ``max_tokens`` capped to the context. The API applies ``stops``."""
 
     request: GenerationRequest
     stops: tuple[str, ...]
@@ -42,7 +42,7 @@ class ParsedRequest:
 
 
 def owner(node: ApiNode) -> EntryModel | None:
-    """This node's text side and model, if it can own requests now."""
+    """This node's tokenizer and model, if it can own requests now."""
     text, spec = node.text(), node.spec()
     return EntryModel(text, spec) if text is not None and spec is not None else None
 
@@ -55,7 +55,7 @@ def not_ready(node: ApiNode) -> NoOtherEntry:
 
 
 def read_sampling(fields: Fields, node: ApiNode, *, temperature: float, logprobs: int | None = None) -> Sampling:
-    """The sampling parameters; a seed that is not given is drawn here, so that it can be told and used again."""
+    """Return the sampling parameters. A missing seed is drawn here, so it can be reported and reused."""
     seed = supported(fields, "seed", None)
     return Sampling(
         temperature=supported(fields, "temperature", temperature),
@@ -89,8 +89,10 @@ def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
 
 
 async def refuse_hopeless(content: str, owner: EntryModel, param: str) -> None:
-    """Raise ContextLengthExceeded for a text whose beginning alone is too long. Texts are tokenized one after the other, so
-    one of megabytes would make every other answer wait."""
+    """Raise ContextLengthExceeded if a prefix of the text is already too long.
+
+    Tokenization is serial, so megabytes of text would block every other answer.
+    """
     context = owner.spec.context
     if len(content) <= _CHARS_PER_TOKEN * context:
         return
@@ -108,7 +110,7 @@ async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
     variables = fields.get("chat_template_kwargs") or {}
     text = "".join(message["content"] for message in messages)
     await refuse_hopeless(text + (str(variables) if variables else ""), owner, "messages")
-    # Most templates leave earlier reasoning out, so it is no reason to refuse; what cannot fit is not rendered either.
+    # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
     thoughts = sum(len(message.get("reasoning_content", "")) for message in messages)
     if thoughts > _CHARS_PER_TOKEN * owner.spec.context:
         messages = [{"role": message["role"], "content": message["content"]} for message in messages]

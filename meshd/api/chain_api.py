@@ -1,6 +1,6 @@
-"""``POST /chain``: one request through the room, with its route, its recoveries and the means to resume it elsewhere.
+"""``POST /chain``: the native inference endpoint, with route and recovery reports and resume on another node.
 
-`read` finds everything that can be wrong before any hop is asked; `answer_chain` runs what it returns.
+`read` validates the request before any hop is contacted. `answer_chain` runs it.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ class _Source:
 
 
 def deadline_s(fields: Fields) -> float | None:
-    """How long the client waits, in all; None: as long as there is progress. Raises CallerError."""
+    """Return the client's total deadline; None means waiting while there is progress. Raises CallerError."""
     return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
 
 
 async def read(fields: Fields, owner: EntryModel, node: ApiNode, asked: Request) -> ParsedRequest:
-    """The request that the body asks for. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
+    """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
     max_tokens = supported(fields, "max_tokens", 1)
     sampling = read_sampling(fields, node, temperature=0.0)
     stops = read_stops(fields)
@@ -104,7 +104,7 @@ async def _prompt(fields: Fields, owner: EntryModel) -> _Source:
 
 
 def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:
-    """The ids that the client has already; the digest it saw with them must be ours."""
+    """Return the ids that a resuming client already has. Its digest must match this node's."""
     resume = fields.object("resume")
     for given in (fields.text("digest"), resume.text("digest")):
         if given and given != owner.spec.digest:
@@ -119,7 +119,7 @@ def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int,
 
 
 def _check_forced(forced: tuple[int, ...], max_tokens: int, room: int) -> None:
-    """Raise for ids that no answer to this request can have had: it would be taken for one that has ended."""
+    """Reject more resumed ids than the request allows. They would look like a finished answer."""
     if len(forced) > max_tokens:
         raise CallerError(
             f"resume.tokens has {len(forced)} ids, an answer with max_tokens {max_tokens} has no more than that",
@@ -145,7 +145,7 @@ def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
 async def answer_chain(
     asked: ParsedRequest, owner: EntryModel, node: ApiNode, request: Request, writer: Writer
 ) -> Response | None:
-    """Run it, whole or streamed."""
+    """Run the request, whole or streamed."""
     if _over(asked.request):
         return await _nothing_left(asked, owner, request, writer)
     if not asked.stream:
@@ -173,7 +173,7 @@ async def _stream(answer: AnswerStream, asked: ParsedRequest, owner: EntryModel,
 
 
 def _end(rest: str, document: dict[str, Any]) -> bytes:
-    """The last events, in one piece: who has the text that was held back but not the end would be sent that text again."""
+    """Return the final events as one write. A client that got the held-back text without the end would receive it twice."""
     return (frame({"tokens": [], "text": rest}) if rest else b"") + frame(document)
 
 
@@ -208,12 +208,12 @@ def _whole(
 
 
 def _over(request: GenerationRequest) -> bool:
-    """True when what is resumed had ended: only its last event was lost."""
+    """True when the resumed answer had ended: only its last event was lost."""
     return len(request.forced) >= request.max_tokens or (bool(request.forced) and request.forced[-1] in request.eos_ids)
 
 
 async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Request, writer: Writer) -> Response | None:
-    """Nothing follows but what was held back: the last events again, without a hop."""
+    """Resend a finished answer's held-back text and final events, without any hop."""
     rest, reason = await last_words(owner.text, asked.request, asked.stops)
     document = {
         **_head(request.request_id, asked, owner),

@@ -1,10 +1,10 @@
-"""One HTTP/1.1 connection: requests in, answers out, one after the other.
+"""One HTTP/1.1 connection, its response writer and the server's resource limits.
 
-Owns framing (through h11), the time limits on everything the client must do, the watch for its leaving while a handler runs,
-and the close that lets a refusal be read. Knows nothing of paths: the `Application` says, from the head alone, how large a body
-may be and who answers. What fails, and what a shutdown breaks off, is told in an error document or in a stream's last event.
+Requests are served in sequence. This module handles framing (h11), client timeouts, disconnect detection and the lingering close
+after a rejection. The `Application` picks the body limit and handler from the request head. A failure or shutdown is reported in
+an error document or a stream's last event.
 
-A client that closes its sending half while it waits counts as gone: no HTTP client of note does that and stays.
+A waiting client that half-closes counts as disconnected: no notable HTTP client does that and stays.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from meshd.links.transport import SocketTransport
 from meshd.vocabulary import MB
 
 # --- limits -----------------------------------------------------------------------------------------------------------
-# How much of this device one client, or all of them, may take up over HTTP: the numbers, and the counters that hold them.
-#
-# Pure: no socket, no clock. Every counter is taken and given back by a context manager, so none can leak.
+# Pure. Context managers acquire and release every counter, so none can leak.
 
 
 @dataclass(frozen=True, slots=True)
 class HttpLimits:
-    """``connections`` are served in full; ``reserve`` more say what they want and wait for a place, or have a health check
-    answered, so that a full node still says that it lives. ``header_s`` bounds sending a request's head, ``body_s`` its body
-    beyond ``body_rate`` bytes a second, ``idle_s`` the time between two requests, ``write_s`` each write that the client does
-    not take, ``linger_s`` the wait for a client to read a refusal while it is still sending."""
+    """Resource limits and timeouts of the HTTP server.
+
+    ``connections`` are served in full. ``reserve`` more can wait for a slot or get a health check, so a full node still reports
+    liveness. Timeouts: ``header_s`` for a request head, ``body_s`` for a body beyond ``body_rate`` bytes a second, ``idle_s``
+    between requests, ``write_s`` per blocked write, ``linger_s`` for a still-sending client to read a rejection.
+    """
 
     head_bytes: int = 16 * 1024
     target_bytes: int = 8 * 1024
@@ -75,7 +75,7 @@ class Budget:
 
     @contextmanager
     def share(self) -> Iterator[Share]:
-        """A holder's part; whatever it took is given back at the end."""
+        """Yield a share that is released on exit."""
         share = Share(self)
         try:
             yield share
@@ -83,7 +83,7 @@ class Budget:
             self.used -= share.taken
 
     def take(self, amount: int) -> None:
-        """Count ``amount`` in, or raise Busy."""
+        """Reserve ``amount``, or raise Busy."""
         if self.used + amount > self._limit:
             raise Busy(f"this node has no room for more {self._what} now")
         self.used += amount
@@ -103,10 +103,8 @@ class Share:
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
-# The way out of one exchange on a connection: an answer, whole or in pieces, in h11's framing.
-#
-# Every write has a deadline, so a client that does not read ends its own answer only. Raises what trio's streams raise when the
-# client is gone, and trio.TooSlowError when it takes nothing.
+# Every write has a deadline, so a client that stops reading ends only its own response. Writes raise trio's stream errors after a
+# disconnect, and trio.TooSlowError on a timeout.
 
 _WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own write deadline
 
@@ -123,7 +121,7 @@ class Outgoing:
         self.close = False
         self._started = False
         self._events = False
-        self._torn = False  # a part of what was to be written is lost
+        self._torn = False  # part of a write was lost
 
     @property
     def started(self) -> bool:
@@ -181,15 +179,15 @@ _log = logging.getLogger(__name__)
 _READ_BYTES = 64 * 1024
 _READ_AHEAD_BYTES = 64 * 1024  # what a client may send ahead of its answer before it is cut off
 _TLS_HANDSHAKE = b"\x16\x03"
-_FIRST_S = 0.25  # a client that connects has something to say
-_CROWDED_HEADER_S = 2.0  # who has only a reserve place has its head ready
-LAST_WORDS_S = 1.0  # for a client to take the news that its answer is broken off
+_FIRST_S = 0.25  # a new client should start sending within this time
+_CROWDED_HEADER_S = 2.0  # header timeout for connections on a reserve slot
+LAST_WORDS_S = 1.0  # write timeout for the error that aborts an answer
 
 
 @dataclass(frozen=True, slots=True)
 class RequestPlan:
-    """What the application will do with a request whose head it has seen. ``body_bytes`` None: the server's own limit.
-    ``health``: answered even on a reserve place. ``live``: never ends by itself, so a shutdown does not wait for it."""
+    """How to handle a request, decided from its head. ``body_bytes`` None: the server's own limit. ``health``: answered even on a
+    reserve slot. ``live``: never ends by itself, so a shutdown does not wait for it."""
 
     body_bytes: int | None
     answer: Handler
@@ -220,7 +218,7 @@ class HeadTooLarge(CallerError):
 
 
 class _InternalError(MeshdError):
-    """A fault of this program; the log has the traceback, the client the id to find it by."""
+    """A bug in meshd. The traceback is logged under the request id that the client receives."""
 
 
 class _Gone(Exception):
@@ -228,7 +226,7 @@ class _Gone(Exception):
 
 
 class Connection:
-    """A connection's life. `run` returns when it is over; it never raises for what a client did."""
+    """One client connection. `run` returns when it closes, and never raises for client behaviour."""
 
     def __init__(
         self,
@@ -239,7 +237,7 @@ class Connection:
         *,
         place: Callable[[], Awaitable[bool]] | None,
     ) -> None:
-        """``place``: all places are taken; what to ask for one once there is a request."""
+        """``place`` is set if all slots are taken. It is called to get one when a request arrives."""
         self._stream = stream
         self._app = app
         self._limits = limits
@@ -257,7 +255,7 @@ class Connection:
         self._live = False
         self._first = True  # still waits for its first request
         self.idle_since: float | None = None
-        self._due: float | None = None  # when a client in good order would have sent what is still missing
+        self._due: float | None = None  # when a well-behaved client would have sent the rest
 
     def finish(self, end_by: float = math.inf) -> None:
         """End after the running answer, which has until ``end_by`` (trio's clock); at once if there is none."""
@@ -271,8 +269,7 @@ class Connection:
             self._waiting.cancel()
 
     def spare(self, now: float) -> bool:
-        """True while it only waits: between two requests, for its first for longer than a client takes to send it, or for a
-        head or a body that does not come."""
+        """True if the connection can be evicted: it is between requests, or its first request, a head or a body is overdue."""
         if self._due is not None:
             return now > self._due
         return self.idle_since is not None and (not self._first or now - self.idle_since > _FIRST_S)
@@ -284,11 +281,11 @@ class Connection:
 
     @property
     def waits_since(self) -> float:
-        """Since when a spare one has been of no use."""
+        """When a spare connection became idle."""
         return self.idle_since or self._due or 0.0
 
     def drop(self) -> None:
-        """End a spare one at once: somebody else needs its place."""
+        """Evict a spare connection to free its slot."""
         self.finish()
         self.dropped, self._due = True, None
         self._waiting.cancel()
@@ -299,7 +296,7 @@ class Connection:
             while await self._exchange():
                 self._h11.start_next_cycle()
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, _Gone):
-            pass  # the client is gone or takes nothing: there is nobody to tell
+            pass  # the client is gone or not reading, so no error can be sent
         finally:
             await trio.aclose_forcefully(self._stream)
 
@@ -408,7 +405,7 @@ class Connection:
 
     @contextlib.contextmanager
     def _expecting(self) -> Iterator[None]:
-        """Something is to come, and `_due` is set inside once it is known by when."""
+        """Clear `_due`, which the enclosed read sets, on exit."""
         try:
             yield
         finally:
@@ -459,10 +456,9 @@ class Connection:
         return -math.inf if self._finishing and self._live else self._end_by
 
     async def _client_leaves(self) -> None:
-        """Return when the client has closed its side, or sends more than a client that waits would.
+        """Return when the client closes its side or exceeds the read-ahead limit.
 
-        A client that has its whole answer does not wait: what it sends is its next request, however large, and is left for
-        later.
+        After a complete response, further data of any size is the next request and is left for later.
         """
         ahead = 0
         try:
@@ -493,7 +489,7 @@ class Connection:
 
 
 async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
-    """Let the handler answer, and its errors be answered; False if the connection can no longer be used."""
+    """Run the handler and send its response or error; False if the connection can no longer be used."""
     try:
         response = await plan.answer(request, out)
         if response is None:
@@ -503,12 +499,12 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
         return True
     except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
         return False
-    except Exception as error:  # noqa: BLE001 - whatever a handler does wrong ends its own request only
+    except Exception as error:  # noqa: BLE001 - a handler's bug ends its own request only
         ours = leaf_error(error)
         if ours is None:
             _log.exception("request %s to %s failed", request.request_id, request.path)
             if out.started:
-                return False  # broken off: whoever can resume an answer does so elsewhere
+                return False  # abort; a client that can resume does so on another node
             ours = _InternalError(f"an error of meshd itself; its log has it under request {request.request_id}")
         return await _tell(out, ours)
 

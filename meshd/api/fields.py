@@ -1,6 +1,6 @@
-"""Reading a JSON body: each value checked for type and bounds, each error naming its parameter.
+"""JSON body validation: checks each value's type and bounds, and names the parameter in each error.
 
-Pure. JSON's ``null`` means "not given" everywhere. Booleans are not numbers, numbers not strings, NaN and infinities no JSON.
+Pure. ``null`` always means "not given". Booleans, numbers and strings are not coerced. NaN and infinities are rejected.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 from meshd.errors import CallerError
 
 MAX_DEPTH: Final = 64
-"""Far more than any request has, and far less than the interpreter's stack, of which the caller may have used most already."""
+"""Far above any real request, and far below the interpreter's stack limit, which the caller may have mostly used."""
 
 _TOO_DEEP: Final = f"the body is nested too deeply: at most {MAX_DEPTH} lists and objects may lie inside one another"
 
@@ -28,13 +28,13 @@ def read_json(body: bytes) -> Fields:
         raise CallerError(f"the body is not JSON: {error}") from None
     if not isinstance(document, dict):
         raise CallerError("the body must be a JSON object")
-    if body.count(b"[") + body.count(b"{") > MAX_DEPTH:  # counted first, for most bodies are long and flat
+    if body.count(b"[") + body.count(b"{") > MAX_DEPTH:  # cheap precheck: most bodies are long and flat
         _check_depth(document)
     return Fields(document)
 
 
 def _check_depth(document: object) -> None:
-    """Raise CallerError for what could be parsed, but not be walked again by whoever writes it into a message."""
+    """Raise CallerError for a document that parsed but is too deep to serialise into a message."""
     level = [document]
     for _ in range(MAX_DEPTH):
         level = [inner for outer in level for inner in _items(outer) if isinstance(inner, list | dict)]

@@ -1,13 +1,12 @@
-"""Lets another entry of the room answer a request that this node cannot own, over the link between them.
+"""Request forwarding: proxies a request that this node cannot own to another entry, over their link.
 
-The stream's first message is the request; the answer comes back ``whole``, or as ``start`` (status and headers) and ``part``
-messages, as the other side's handler makes them. Leaving either side cancels the other: the client's disconnect travels all the
-way. The node that was asked checks the key; the link proves that it is a member.
+The stream's first message is the request. The response returns as ``whole``, or as ``start`` (status and headers) and ``part``
+messages. Cancellation propagates both ways, including a client disconnect. The forwarding node checks the key. The link proves
+that node's membership.
 
-The link is watched meanwhile, and an entry that is silent is given up as soon as a hop of a route would be: a machine that lost
-its power tells nobody. The client's deadline is the asked node's to keep, and goes on counting at the entry. An entry that is
-lost in the middle of a stream is not replaced: what the client has of it, and what it resumes with, is the client's to say. A
-status line and signs of life are no part of an answer: after them the next entry is still asked.
+A machine that loses power sends nothing, so a silent entry times out as fast as a route's hop. The forwarding node enforces the
+client's deadline, which keeps running at the entry. An entry lost mid-stream is not replaced: only the client knows what to
+resume from. If only a status line and keep-alives were sent, the next entry is still tried.
 """
 
 from __future__ import annotations
@@ -33,8 +32,8 @@ from meshd.links.codec import Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId
 
-LATE_S: Final = 0.25  # the entry's own word that the time is over may still come
-# Nothing else of a request's headers concerns its owner.
+LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
+# The owning entry needs no other headers.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat")
 
 
@@ -78,9 +77,11 @@ class _Part(Payload, frozen=True):
 
 
 class RequestForwarder:
-    """Implements `meshd.api.node.Forwarder`. Entries are tried nearest first; one that cannot be reached, or takes nothing now
-    (it has begun to drain, or is full), costs only time. One whose link broke is tried once more at the end: it may have been the
-    link alone."""
+    """Implements `meshd.api.node.Forwarder`.
+
+    Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried once at the
+    end, since only the link may have failed.
+    """
 
     def __init__(self, links: Links, directory: Callable[[], Directory]) -> None:
         self._links = links
@@ -108,14 +109,14 @@ class RequestForwarder:
                 waited_s = request.waited_s + trio.current_time() - began
                 return await way_out.whole(await _hand_over(link, replace(request, waited_s=waited_s), way_out))
             except (PeerError, NotReady, Busy) as error:
-                if way_out.answered:  # the client has tokens already, which only its own resume tells another entry
+                if way_out.answered:  # the client already has tokens, so it must resume by itself
                     raise NotReady(f"the entry that answered in this node's place is gone: {error.message}") from error
                 last = error
                 busy = error if isinstance(error, Busy) else busy
                 if isinstance(error, LinkLost) and entry not in again:
                     again.add(entry)
                     left.append(entry)
-        if busy is not None:  # tells when to come again
+        if busy is not None:  # carries Retry-After
             raise busy
         if isinstance(last, PeerError):
             raise NotReady(f"this node lets another entry answer, and that one did not: {last.message}")
@@ -144,7 +145,7 @@ class _ToClient:
         await self._writer.send(data)
 
     async def whole(self, response: Response | None) -> Response | None:
-        """The answer of an entry that sent it whole: an event if the status line of an earlier one is out."""
+        """Return an entry's whole response, or send it as an event if an earlier entry already sent the status line."""
         if response is None or not self.started:
             return response
         try:
@@ -156,8 +157,10 @@ class _ToClient:
 
 
 def entries(directory: Directory, digest: str) -> list[Member]:
-    """Who can own a request for the model, nearest first. ``digest`` "": for the model of this node, if it has one; whoever
-    names none expects what this node would have answered, and not another model's words."""
+    """Return the entries that can own a request for the model, nearest first.
+
+    An empty ``digest`` means this node's model, if any: a client that names no model expects that one.
+    """
     ours = directory.me.advert.offer.digest if directory.me is not None else ""
     digest = digest or ours
     found = [
@@ -186,7 +189,7 @@ async def _hand_over(link: Link, request: Request, writer: Writer) -> Response |
     )
     async with link.watch():
         stream = await link.open(forwarded.message())
-        try:  # our side stays open: its cancelling is how the entry learns that the client left
+        try:  # keep our side open: cancelling it signals the client's disconnect
             while (message := await _next(link, stream)) is not None:
                 if message.kind == _Whole.KIND:
                     whole = _Whole.read_untrusted(message)
@@ -202,8 +205,7 @@ async def _hand_over(link: Link, request: Request, writer: Writer) -> Response |
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
-    """As `Stream.receive`, and raises LinkLost once nothing is heard of the peer any more. A pause of this process is not its
-    silence."""
+    """Like `Stream.receive`, but raise LinkLost when the peer goes silent. A pause of this process does not count."""
     since = trio.current_time()
     while True:
         silent_at = max(since, link.last_heard) + SILENCE_S
@@ -241,11 +243,10 @@ class _StreamWriter:
 
 
 async def take_over(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
-    """Answer a request that ``peer`` passed on. Cancelled when the peer leaves; raises MeshdError when that is found out by
-    sending to it."""
+    """Answer a request forwarded by ``peer``. Cancelled when the peer leaves; raises MeshdError if a send detects that."""
     try:
         await _answer(app, peer, message, stream)
-    except ExceptionGroup as group:  # of the nursery; for a peer that is gone nobody looks for a fault here
+    except ExceptionGroup as group:  # unwrap, so a lost peer is not logged as a local fault
         raise leaf_error(group) or group from None
 
 
@@ -259,7 +260,7 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> N
             known = leaf_error(error)
             if known is None:
                 raise
-            if isinstance(known, NotReady | Busy) and not writer.answered:  # another entry may do better: no answer
+            if isinstance(known, NotReady | Busy) and not writer.answered:  # let the peer try another entry
                 stream.fail(known)
                 nursery.cancel_scope.cancel()
                 return
@@ -271,7 +272,7 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> N
 
 
 async def _told(error: MeshdError, writer: Writer) -> Response | None:
-    """An error as an answer, or as the last event of one that was begun."""
+    """Return the error as a response, or send it as the last event of a started stream."""
     if not writer.started:
         return error_response(error)
     await send_error(writer, error)

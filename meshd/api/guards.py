@@ -1,10 +1,10 @@
-"""Who may call at all: the Host allow-list, the Origin check, and the rights that a key carries.
+"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF) and API keys. Pure.
 
-Pure. The first two keep web pages out: a page in a browser of this device can send requests to loopback addresses, directly
-(then they carry an Origin or say that they are cross-site) or through a name it points here (then the Host is foreign). The
-keys keep other people out; only their hashes are kept, compared in constant time.
+A page in a local browser can send requests to loopback. Direct requests carry an Origin or are marked cross-site. Requests
+through a name that points here have a foreign Host. Keys keep other people out. Only their hashes are stored, and compared in
+constant time.
 
-Rights: ``read`` sees the room, ``infer`` may also ask it, ``admin`` may also drain it.
+Rights: ``read`` views the room, ``infer`` also runs requests, ``admin`` also drains.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ def _own_host(host: str, names: frozenset[str]) -> bool:
 
 
 def check_origin(request: Request) -> None:
-    """Raise Forbidden for what a foreign web page sends; a same-origin page must call JSON JSON, which forms cannot."""
+    """Raise Forbidden for cross-origin requests. Same-origin pages must send application/json, which forms cannot."""
     headers = request.headers
     origin = headers.get("origin")
     if origin is None:
-        # Browsers leave Origin out of plain GETs, but say where they come from; a followed link is harmless.
+        # Browsers omit Origin on plain GETs but send Sec-Fetch-Site. Following a link is harmless.
         if headers.get("sec-fetch-site") == "cross-site" and headers.get("sec-fetch-mode") != "navigate":
             raise Forbidden("requests from other web sites are refused")
         return
@@ -128,8 +128,8 @@ def parse_key_file(text: str, source: str) -> list[ApiKey]:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The rules. ``trust_loopback``: callers on this device need no key (unless a key file is given). ``open_read``: nobody
-    needs a key to see the room. ``open_all``: no key exists at all and the owner said so (``--insecure-lan``)."""
+    """Authorisation rules. ``trust_loopback``: callers on this device need no key (unless a key file is given). ``open_read``:
+    reading needs no key. ``open_all``: no key exists and the owner opted in (``--insecure-lan``)."""
 
     keys: tuple[ApiKey, ...] = ()
     trust_loopback: bool = True
@@ -137,7 +137,7 @@ class Access:
     open_all: bool = False
 
     def tenant(self, request: Request, needs: Right) -> str:
-        """Whose request this is. Raises KeyRefused without a known key, Forbidden when the key has not the right."""
+        """Return the request's tenant. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
         if needs is Right.NONE:
             return ""
         given = _given_key(request.headers)
@@ -158,14 +158,14 @@ class Access:
     def _find(self, given: str) -> ApiKey | None:
         digest = hashlib.sha256(given.encode("utf-8", "surrogateescape")).digest()
         found = None
-        for key in self.keys:  # every key is compared, so that the time taken tells nothing
+        for key in self.keys:  # compare every key, so that timing leaks nothing
             if hmac.compare_digest(key.digest, digest):
                 found = key
         return found
 
 
 def _given_key(headers: Mapping[str, str]) -> str | None:
-    """The key of ``Authorization: Bearer KEY``, or the password of Basic: "", which is nobody's, if that cannot be read."""
+    """Return the Bearer token or Basic password. An unreadable one gives "", which matches no key."""
     scheme, _, value = headers.get("authorization", "").strip().partition(" ")
     if scheme.lower() == "bearer":
         return value.strip()
@@ -179,7 +179,7 @@ def _given_key(headers: Mapping[str, str]) -> str | None:
 
 
 def _is_local(request: Request) -> bool:
-    """True for a caller on this device; not for one whom a proxy on this device forwards."""
+    """True for a caller on this device, unless a local proxy forwarded the request."""
     try:
         loopback = ipaddress.ip_address(request.client).is_loopback
     except ValueError:

@@ -1,8 +1,8 @@
 """Requests and responses as the API's handlers see them: plain data, no socket, no HTTP library.
 
-A handler takes a `Request` and a `Writer` and either returns a whole `Response`, or streams through the writer and returns
-None. Until the writer has started, any error of `meshd.errors` it raises becomes the error document with its status; afterwards
-the status line is out and it becomes the last event of the stream. Both are the business of whoever called the handler.
+A handler takes a `Request` and a `Writer` and either returns a whole `Response`, or streams through the writer and returns None.
+Until the writer has started, any error of `meshd.errors` it raises becomes the error document with its status; afterwards the
+status line is out and it becomes the last event of the stream. The handler's caller does both conversions.
 
 ``path`` is percent-decoded exactly once; header names are lower case.
 """
@@ -33,14 +33,14 @@ SECURITY_HEADERS: Headers = (
     ("Cross-Origin-Resource-Policy", "same-origin"),
     ("Cache-Control", "no-store"),
 )
-"""Sent with every answer that does not bring its own."""
+"""Defaults for every response that does not set its own."""
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
     """One request. ``client`` is the peer's address; ``tenant`` names the key it came with ("" for the room's own), so that
-    cached prompts are never shared between keys; ``passed_on`` marks one that another node could not answer, and ``waited_s`` is
-    how long that one had it: its deadline has not begun anew."""
+    cached prompts are never shared between keys. ``passed_on`` marks a forwarded request. ``waited_s`` is the time already spent,
+    which counts against its deadline."""
 
     method: str
     path: str
@@ -54,7 +54,7 @@ class Request:
     waited_s: float = 0.0
 
     def later(self, seconds: float) -> Request:
-        """The same after that time."""
+        """Return a copy that has waited ``seconds`` longer."""
         return replace(self, waited_s=self.waited_s + seconds)
 
 
@@ -68,7 +68,7 @@ class Response:
 
 
 class Writer(Protocol):
-    """The way out for an answer that comes in pieces. Both calls wait for the client (back-pressure), with a deadline."""
+    """Writes a streamed response. Both calls wait for the client (backpressure), with a deadline."""
 
     @property
     def started(self) -> bool:
@@ -82,7 +82,7 @@ class Writer(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class HeadedWriter:
-    """A `Writer` that sends more headers than its owner knows of."""
+    """A `Writer` that adds headers."""
 
     writer: Writer
     headers: Sequence[tuple[str, str]]
@@ -106,7 +106,7 @@ def with_headers(response: Response | None, headers: Headers) -> Response | None
 Handler = Callable[[Request, Writer], Awaitable[Response | None]]
 
 
-_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)  # one for every token
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)  # reused per token
 
 
 def dump_json(document: Any) -> bytes:
@@ -134,8 +134,7 @@ def json_response(document: Any, *, status: int = 200, headers: Headers = ()) ->
 
 
 def error_response(error: MeshdError, *, beside: Mapping[str, Any] = MappingProxyType({})) -> Response:
-    """The error document (with what is to stand ``beside`` the error) with its status, the headers that the error brings, and
-    Retry-After where it knows when."""
+    """Return the error document with its status, headers and Retry-After, if known. ``beside`` adds top-level fields."""
     retry = getattr(error, "retry_after_s", None)
     more: Headers = (("Retry-After", str(max(1, math.ceil(retry)))),) if retry is not None else ()
     headers = (*more, *getattr(error, "headers", ()))
@@ -143,7 +142,7 @@ def error_response(error: MeshdError, *, beside: Mapping[str, Any] = MappingProx
 
 
 def leaf_error(error: BaseException) -> MeshdError | None:
-    """The error of ours behind an exception: nurseries wrap what their tasks raise in groups."""
+    """Return the MeshdError in an exception, unwrapping nurseries' exception groups."""
     if isinstance(error, MeshdError):
         return error
     if isinstance(error, BaseExceptionGroup):
@@ -161,7 +160,7 @@ def with_defaults(headers: Iterable[tuple[str, str]], defaults: Headers = SECURI
 
 
 def request_id(given: str | None) -> str:
-    """The caller's X-Request-Id if it is tame, else a new one."""
+    """The caller's X-Request-Id if it is well-formed, else a new one."""
     return given if given is not None and _REQUEST_ID.match(given) else uuid.uuid4().hex
 
 

@@ -1,4 +1,4 @@
-"""The contract between the HTTP API and the node behind it. The API asks anew for each request."""
+"""The contract between the HTTP API and the node behind it. The API queries it for each request."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from meshd.vocabulary import Health, ModelSpec
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """What this node knows of itself beside its advert. ``state``: starting, loading, proving, ready, draining, observer or
-    failed, with the ``reason``. ``mesh``: where gossip and links listen. ``mesh_ids``: the public names of the mesh keys in use,
-    the one that sends first; a rotation waits for them. ``quantisation``: of the GGUF that is served. ``owned``: requests that
-    this node answers itself; ``relayed``: sessions that run through its layers. A drained node has neither, though it may still
-    pass requests on."""
+    """This node's status beyond its advert. ``state``: starting, loading, proving, ready, draining, observer or failed, with the
+    ``reason``. ``mesh``: where gossip and links listen. ``mesh_ids``: the public names of the mesh keys in use, sending key
+    first; a rotation waits for them. ``quantisation``: of the GGUF that is served. ``owned``: requests that this node answers
+    itself; ``relayed``: sessions that run through its layers. A drained node has neither, though it may still forward
+    requests."""
 
     state: str = "starting"
     reason: str = ""
@@ -46,10 +46,12 @@ class NodeFacts:
 
 
 class Forwarder(Protocol):
-    """Lets an entry of the room answer. ``digest`` names the model it must serve ("": this node's), ``deadline_s`` the time that
-    the client gives. It raises NoOtherEntry when there is no such entry, NotReady when none of them answered or the one that
-    had begun a stream is gone, and DeadlineExceeded when the answer is not whole in time; the request it hands over is marked
-    ``passed_on``, and the entry's `App.take_over` answers it."""
+    """Forwards a request, marked ``passed_on``, to another entry's `App.take_over`.
+
+    ``digest`` is the required model ("": this node's). ``deadline_s`` is the client's deadline. Raises NoOtherEntry if there is
+    no such entry, NotReady if none answered or one was lost mid-stream, and DeadlineExceeded if the answer is not complete in
+    time.
+    """
 
     async def __call__(
         self, request: Request, writer: Writer, *, digest: str, deadline_s: float | None

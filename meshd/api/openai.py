@@ -1,7 +1,7 @@
-"""OpenAI's chat and text completions, whole and streamed, and the list of models.
+"""The OpenAI-compatible API: requests and responses for chat and text completions, and the model list.
 
-Owns the shapes of the answers. A stream is: pieces, exactly one chunk with a ``finish_reason``, the usage if asked for, then
-``[DONE]``; after a failure one event with the error and no ``[DONE]``. What can be asked for is `openai_read`.
+A stream sends pieces, exactly one chunk with a ``finish_reason``, the usage if requested, then ``[DONE]``. After a failure it
+sends one error event and no ``[DONE]``.
 """
 
 from __future__ import annotations
@@ -36,9 +36,7 @@ from meshd.inference.text.text import Text
 from meshd.models.names import find_model, nearest_model
 
 # --- requests ---------------------------------------------------------------------------------------------------------
-# What OpenAI's clients ask for, read into a `GenerationRequest`.
-#
-# Parameters come in the spellings that `parameters` makes of them. Pure but for asking the text side for ids.
+# `parameters` has already normalised the parameter names. Pure except for tokenizer calls.
 
 MAX_LOGPROBS = 20
 COMPLETION_TOKENS = 16
@@ -47,7 +45,7 @@ _TAIL_TOKENS = 16  # enough for <think> and a line break, in single bytes too
 
 @dataclass(frozen=True, slots=True)
 class CompletionRequest:
-    """A request and how its answer is to be told. ``logprobs``: told per token. ``reasoning`` is taken out of the text."""
+    """A request and its response options. ``logprobs``: return them per token. ``reasoning`` is split from the text."""
 
     asked: ParsedRequest
     include_usage: bool
@@ -212,7 +210,7 @@ COMPLETION = _Shape("text_completion", "text_completion", "cmpl-", chat=False)
 async def answer_openai(
     shape: _Shape, wanted: CompletionRequest, owner: EntryModel, node: ApiNode, writer: Writer
 ) -> Response | None:
-    """Run a request and tell its answer in ``shape``."""
+    """Run a request and format its answer in ``shape``."""
     asked = wanted.asked
     telling = _Telling(shape, wanted, owner)
     if asked.stream:
@@ -334,7 +332,7 @@ class _Logprobs:
     async def _entry(self, token: int, logprob: float | None) -> dict[str, Any]:
         string = await self._string(token)
         whole = "\ufffd" not in string
-        # OpenAI's clients want a number: -9999 is what they are sent for "not among the alternatives".
+        # OpenAI's clients require a number: -9999 stands for "not among the alternatives".
         return {
             "token": string,
             "logprob": -9999.0 if logprob is None else logprob,

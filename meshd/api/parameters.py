@@ -1,8 +1,8 @@
 """Request parameters of OpenAI, llama.cpp's server, Ollama, vLLM and LM Studio: one table of what each of them means here.
 
-A parameter is supported, another spelling of a supported one, a wish about reasoning that the chat template may know, refused by
-name because it would change the answer, or ignored. Ignored parameters that would have changed the answer are returned, so that
-the answer can name them (``X-Mesh-Ignored``). A parameter without a row changes no answer. Pure.
+A parameter is supported, an alias of a supported one, a reasoning option for the chat template, refused by name because it would
+change the answer, or ignored. Ignored parameters that would have changed the answer are returned, so that the answer can name
+them (``X-Mesh-Ignored``). A parameter without a row changes no answer. Pure.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshd.api.fields import Fields, shown
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import TemplateFacts
 
-MAX_TOKENS: Final = 1_000_000  # more than any context: above it the number is a mistake, not a wish
+MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
 MAX_STOPS: Final = 16
 MAX_STOP_CHARS: Final = 256
 
@@ -76,7 +76,7 @@ def supported(fields: Fields, name: str, default: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Spelling:
-    """Another name of the supported parameter ``of``."""
+    """An alias of the supported parameter ``of``."""
 
     of: str
 
@@ -95,7 +95,7 @@ class _Refused:
 
 @dataclass(frozen=True, slots=True)
 class _Ignored:
-    """Named in the answer, except for values that change nothing, and in requests where no value would (``matters``)."""
+    """Listed in ``X-Mesh-Ignored``, unless the value is harmless or no value would affect this request (``matters``)."""
 
     harmless: Callable[[Any], bool]
     matters: Callable[[Fields, TemplateFacts], bool] = lambda _fields, _template: True
@@ -123,7 +123,7 @@ def _at_most(limit: float) -> Callable[[object], bool]:
 
 
 def _draws(fields: Fields, _template: TemplateFacts) -> bool:
-    """True where tokens are drawn at random: a greedy answer does not depend on how."""
+    """True if tokens are sampled. Sampler options do not affect greedy decoding."""
     return bool(fields.get("temperature") != 0)
 
 
@@ -155,7 +155,7 @@ _ROWS: Final[Mapping[str, _Row]] = {
     "response_format": _Refused(lambda value: isinstance(value, dict) and value.get("type") == "text"),
     "modalities": _Refused(_among(["text"])),
     "web_search_options": _Refused(lambda _value: False),
-    # refused: which tokens may come, and where the answer ends
+    # refused: token constraints and stop conditions
     **dict.fromkeys(("stop_token_ids", "bad_words", "allowed_token_ids", "logits_processors"), _Refused(_off)),
     **dict.fromkeys(("min_tokens", "ignore_eos", "include_stop_str_in_output", "use_beam_search"), _Refused(_off)),
     **dict.fromkeys(("grammar", "json_schema", "guided_json", "guided_regex"), _Refused(_off)),
@@ -163,17 +163,17 @@ _ROWS: Final[Mapping[str, _Row]] = {
     # refused: how the prompt is made
     **dict.fromkeys(("chat_template", "continue_final_message", "documents"), _Refused(_off)),
     "add_generation_prompt": _Refused(_on),
-    # refused: other ways to draw
+    # refused: other samplers
     **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability"), _Refused(_off)),
     "typical_p": _Refused(_one),
-    # ignored: other ways to draw
+    # ignored: other samplers
     **dict.fromkeys(("dynatemp_range", "top_n_sigma"), _Ignored(_at_most(0), _draws)),
     "adaptive_target": _Ignored(lambda value: _at_most(0)(value) and value != 0, _draws),
     "tfs_z": _Ignored(_one, _draws),
     "min_keep": _Ignored(_at_most(1), _draws),
     "samplers": _Ignored(_off, _draws),
     "repeat_last_n": _Ignored(_among(-1), _penalises),  # here a penalty counts the whole answer
-    # ignored: which tokens may come, and where the answer ends
+    # ignored: token constraints and stop conditions
     **dict.fromkeys(("guided_json_object", "structural_tag", "format"), _Ignored(_off)),
     **dict.fromkeys(("n_indent", "t_max_predict_ms"), _Ignored(_at_most(0))),
     "n_cmpl": _Ignored(_one),
@@ -182,7 +182,7 @@ _ROWS: Final[Mapping[str, _Row]] = {
     "truncate_prompt_tokens": _Ignored(_at_most(-1)),
     "add_special_tokens": _Ignored(_off, _chats),
     **dict.fromkeys(("system", "images", "lora"), _Ignored(_off)),
-    # ignored: where the reasoning stands
+    # ignored: where reasoning is returned
     "include_reasoning": _Ignored(_on, _thinks),
     "reasoning_format": _Ignored(_among("auto", "deepseek"), _thinks),
 }
@@ -234,7 +234,7 @@ def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
 
 
 def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> bool:
-    """Set a supported parameter that was spelled otherwise; False if it is given with another value, or the value cannot be."""
+    """Set a supported parameter from an alias. Return False for a conflicting or invalid value."""
     if name == "max_tokens" and value in (-1, -2):  # llama.cpp's and Ollama's "as many as fit"
         value = MAX_TOKENS
     known = fields.get(name) if fields.given(name) else changes.get(name)
@@ -257,8 +257,11 @@ def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
 
 
 def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any]) -> bool:
-    """Give a wish about reasoning to the template, under each name that it reads. False for a wish that would have changed the
-    answer and is not known there: a level that the template refuses, or that a model that thinks should not, or should less."""
+    """Pass a reasoning option to the template, under each name that it reads.
+
+    Return False if it would change the answer but cannot be applied: an effort the template rejects, or less or no thinking for a
+    thinking model.
+    """
     wish = _reasoning(value)
     effort = wish.get("reasoning_effort")
     known = {name: wanted for name, wanted in wish.items() if name in template.variables}
@@ -271,8 +274,7 @@ def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, An
 
 
 def _reasoning(value: Any) -> dict[str, Any]:
-    """A wish about reasoning, in the variables of known templates. Requests hold a switch, an effort, a budget of tokens, or an
-    object with one of them."""
+    """Map a reasoning option (a switch, an effort, a token budget or an object with one) to known template variables."""
     if isinstance(value, dict):
         value = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
     if value in ("enabled", "disabled"):

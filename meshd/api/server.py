@@ -1,9 +1,9 @@
-"""The HTTP server: listeners, the count of connections, and a shutdown that always ends.
+"""The HTTP server: listeners, connection limits and a bounded graceful shutdown.
 
-An own shell of h11 on trio. General servers leave something out that this program cannot do without: a limit on connections
-and bodies, a handler that is cancelled when its client leaves, and a shutdown that finishes while one client does not read.
+It is built on h11 and trio. General-purpose servers lack at least one of: limits on connections and bodies, handler cancellation
+on disconnect, and a shutdown that finishes while a client is not reading. `Application` interprets requests. `connection.py`
+handles each connection.
 
-What a request means is the application's business (`Application`); one connection's life is in `connection.py`.
 Errors: `LocalError` when an address cannot be bound.
 """
 
@@ -21,7 +21,7 @@ from meshd.vocabulary import Endpoint
 
 _log = logging.getLogger(__name__)
 
-_PLACE_S = 1.0  # how long a request waits for a place; a silent connection gives its own up in a quarter of that
+_PLACE_S = 1.0  # how long a request waits for a slot; a silent connection yields its slot in a quarter of that
 _LOOK_S = 0.05
 
 _WHY_NOT = {
@@ -48,7 +48,7 @@ async def _bind(endpoint: Endpoint, flag: str) -> list[trio.SocketListener]:
     try:
         return list(await trio.open_tcp_listeners(endpoint.port, host=endpoint.host))
     except OSError as error:
-        # A name that resolves to several addresses fails as a group; the first member says why.
+        # A name that resolves to several addresses fails as a group; the first member is the cause.
         cause: BaseException = error
         while isinstance(cause.__cause__, BaseException):
             cause = cause.__cause__
@@ -103,8 +103,10 @@ class HttpServer:
                 listener.socket.close()
 
     def shutdown(self, grace_s: float | None = None) -> None:
-        """Take no more connections, close idle ones, give running answers ``grace_s`` (default: `HttpLimits.grace_s`), tell
-        whoever still waits that this node stops, then end. Idempotent."""
+        """Stop accepting, close idle connections and give running answers ``grace_s`` (default: `HttpLimits.grace_s`).
+
+        Clients still waiting after that get an error. Idempotent.
+        """
         if self._accepting.cancel_called:
             return
         self._accepting.cancel()
@@ -116,13 +118,13 @@ class HttpServer:
             connection.finish(end_by)
 
     def _take_place(self) -> bool:
-        """A place among those that are served in full, if need be that of one who is of no use."""
+        """Take a regular slot, evicting a spare connection if necessary."""
         placed = [connection for connection in self._connections if not connection.crowded]
         taken = sum(not connection.dropped for connection in placed)
         return taken < self._limits.connections or self._drop_one(placed)
 
     def _drop_one(self, among: Iterable[Connection]) -> bool:
-        """End whichever has been of no use for longest; its owner can simply connect again."""
+        """Evict the longest-idle spare connection. Its client can reconnect."""
         now = trio.current_time()
         spare = [connection for connection in among if connection.spare(now)]
         if spare:
@@ -130,7 +132,7 @@ class HttpServer:
         return bool(spare)
 
     async def _place(self) -> bool:
-        """As `_take_place`, for one that has a request: waits for those that have said nothing yet, and may never."""
+        """Like `_take_place`, for a pending request: waits until silent connections can be evicted."""
         give_up = trio.current_time() + _PLACE_S
         while not self._take_place():
             silent = any(connection.waits for connection in self._connections if not connection.crowded)
@@ -159,7 +161,7 @@ class HttpServer:
 
 
 class _Ready:
-    """Passes on that the listeners serve, without the list of listeners that trio reports."""
+    """Forwards ``task_status.started`` without trio's list of listeners."""
 
     def __init__(self, status: trio.TaskStatus[None]) -> None:
         self._status = status

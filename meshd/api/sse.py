@@ -1,6 +1,7 @@
-"""Server-sent events: every event is ``data: `` + one JSON document + a blank line, nothing else.
+"""Server-sent events (SSE): framing, the ``/events`` stream and keep-alives.
 
-The stream starts with its first event or sign of life (`beat`). What fails before is answered with a status, later with an event.
+Every event is ``data: ``, one JSON document and a blank line. A stream starts with its first event or keep-alive. Earlier
+failures set the HTTP status; later ones become an event.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def frame(document: Any) -> bytes:
 
 
 def is_comment(data: bytes) -> bool:
-    """True for a sign of life, which says nothing of the answer."""
+    """True for a keep-alive comment, which is not part of the answer."""
     return data.startswith(b":")
 
 
@@ -38,7 +39,7 @@ def are_events(headers: Headers) -> bool:
 
 
 async def send_error(writer: Writer, error: MeshdError) -> None:
-    """The event that ends a stream that failed after its start; the status line is out, so the status goes with it."""
+    """End a started stream with an error event. It includes the status, since the status line is already sent."""
     await writer.send(_error_event(error.json(), error.status))
 
 
@@ -55,10 +56,8 @@ def _error_event(error: Mapping[str, Any], status: int) -> bytes:
 
 
 # --- the event stream -------------------------------------------------------------------------------------------------
-# ``GET /events``: the event log as server-sent events.
-#
-# Owns the queue of each client: bounded, the oldest events are lost when a client is slow, and it is told how many (``lost``).
-# ``?last=N`` begins with the latest N events.
+# ``GET /events`` streams the event log; ``?last=N`` starts with the latest N events. Each client has a bounded queue. A slow
+# client loses the oldest events and receives their count (``lost``).
 
 QUEUE_EVENTS = 256
 KEEP_ALIVE_S = 15.0
@@ -73,14 +72,14 @@ class EventQueue:
         self._lost = 0
 
     def put(self, event: Mapping[str, Any]) -> None:
-        """Add an event; the oldest makes room."""
+        """Add an event, dropping the oldest if full."""
         if len(self._events) == self._events.maxlen:
             self._lost += 1
         self._events.append(event)
         self._there.set()
 
     async def take(self) -> list[Mapping[str, Any]]:
-        """What has come since; waits for the first. Begins with a ``lost`` event if some were lost."""
+        """Wait for events and return all that are queued. Begins with a ``lost`` event if some were lost."""
         await self._there.wait()
         self._there = trio.Event()
         taken = list(self._events)
@@ -120,17 +119,12 @@ def _last(request: Request) -> int:
 
 
 # --- keep-alive -------------------------------------------------------------------------------------------------------
-# Signs of life in a stream that has nothing to say yet: the status line, then comments.
-#
-# A prompt may take minutes. Clients, and proxies before them, take a connection for dead on which nothing comes for so long,
-# and a client that has left is only noticed by sending to it. So a stream that is silent for `QUIET_S` sends a comment, and
-# goes on so.
-#
-# A client with another entry to go to must notice within a second that its entry hangs. It asks for a sign every `BEAT_S`
-# (``X-Mesh-Beat``): then silence means that the entry is gone.
-#
-# A failure after the status line becomes the stream's last event. An entry that hears no other node gives no sign: what it
-# sends may still arrive, but no answer will come of it, and its client had better go on at another.
+# A prefill can take minutes. Clients and proxies drop idle connections, and only a write detects a disconnect. So a silent stream
+# sends the status line, then comments:
+# 1. By default, after every `QUIET_S` of silence.
+# 2. With ``X-Mesh-Beat``, every `BEAT_S`: a client that can fail over must detect a hung entry within a second.
+# 3. Never while this entry hears no other node. It cannot produce an answer, so its client should fail over.
+# A failure after the status line becomes the stream's last event.
 
 HEADER: Final = "x-mesh-beat"
 BEAT_S: Final = 0.25
@@ -139,7 +133,7 @@ LISTEN_S: Final = 0.1
 
 
 class _Beating:
-    """A `Writer` that speaks when its owner is silent. The status line may be out before the owner's: then that is dropped."""
+    """A `Writer` that sends keep-alives while idle. If it has already sent a status line, the handler's is dropped."""
 
     def __init__(self, writer: Writer, every_s: float, deaf: Callable[[], bool]) -> None:
         self._writer = writer
@@ -167,7 +161,7 @@ class _Beating:
         self._due = trio.current_time() + self._every_s
 
     async def beat(self) -> None:
-        """Until cancelled. Raises what the writer raises for a client that is gone."""
+        """Send keep-alives until cancelled. Raises the writer's error after a disconnect."""
         while True:
             await trio.sleep_until(self._due)
             if trio.current_time() < self._due:
@@ -179,20 +173,22 @@ class _Beating:
                 await self.send(KEEP_ALIVE)
 
     async def rest(self) -> None:
-        """Once nothing is being sent: from now on nobody but the owner speaks."""
+        """Wait for the current write, then block further keep-alives."""
         await self._lock.acquire()
 
 
 def every_s(headers: Mapping[str, str]) -> float:
-    """How long a stream may be silent, by the headers of its request."""
+    """Return the keep-alive interval for a request's headers."""
     return BEAT_S if HEADER in headers else QUIET_S
 
 
 async def beating(
     writer: Writer, run: Callable[[Writer], Awaitable[Response | None]], *, every_s: float, deaf: Callable[[], bool]
 ) -> Response | None:
-    """Run a streamed answer with signs of life, but for while this node is ``deaf``. Raises what it raises, and what the writer
-    raises for a client that is gone: then the answer is cancelled."""
+    """Run a streamed answer with keep-alives, which pause while this node is ``deaf``.
+
+    Errors of ``run`` propagate. A disconnect cancels the answer and raises the writer's error.
+    """
     beating_writer = _Beating(writer, every_s, deaf)
     failure: Exception | None = None
     response: Response | None = None
@@ -209,7 +205,7 @@ async def beating(
         nursery.start_soon(beat)
         try:
             response = await run(beating_writer)
-        except Exception as error:  # noqa: BLE001  # raised below, outside the nursery, as what it is
+        except Exception as error:  # noqa: BLE001 # re-raised unwrapped, outside the nursery
             failure = error
         await beating_writer.rest()
         nursery.cancel_scope.cancel()

@@ -1,6 +1,6 @@
-"""``POST /embed``, ``/forward``, ``/lm-head``: this node's layers for tools, stateless, one tensor in and one out.
+"""``POST /embed``, ``/forward``, ``/lm-head``: stateless access to this node's layers for tools, one tensor in and one out.
 
-Owns the checks of what came in against what this node holds; the format is `tensor_wire`, the arithmetic the engine's.
+This module implements the safetensors body format and validates input against the held layers. The engine computes.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from meshd.vocabulary import LayerRange
 # --- the tensor format ------------------------------------------------------------------------------------------------
 # Safetensors as a message: a length, a JSON header, raw bytes. Pure, and without numpy, which the daemon never loads.
 #
-# Owns the format and the residual's element types. Bytes from the network are checked against caps and against each other
-# before anything is sliced; only `BadTensor` is raised. Element types are safetensors' own names.
+# Bytes from the network are checked against caps and against each other before anything is sliced; only `BadTensor` is raised.
+# Element types are safetensors' own names.
 
 HEADER_CAP_BYTES: Final = 64 * 1024
 TENSORS_CAP: Final = 8
@@ -42,7 +42,7 @@ _RESIDUAL: Final[Mapping[str, str]] = {
 
 _EXPONENT: Final = {"BF16": ("H", 0x7F80), "F16": ("H", 0x7C00), "F32": ("I", 0x7F800000)}
 CHUNK_BYTES: Final = 256 * 1024
-"""Conversions and checks go in chunks of this size, so that a caller on an event loop can let others run between them."""
+"""Chunk size for conversions and checks, so that callers can yield to the event loop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def check_finite(data: bytes, dtype: str) -> None:
 
 
 def from_f32(data: bytes, dtype: str) -> bytes:
-    """float32 elements as ``dtype``, rounded to nearest, ties to even. Raises BadTensor for values beyond its reach."""
+    """float32 elements as ``dtype``, rounded to nearest, ties to even. Raises BadTensor for values out of range."""
     if dtype == "F32":
         return data
     if dtype == "BF16":
@@ -161,7 +161,7 @@ class _Rows:
 
 
 async def embed(engine: Engine | None, request: Request) -> Response:
-    """Ids in, the residual that enters layer 0 out."""
+    """Embed token ids: return the residual that enters layer 0."""
     held = _held(engine)
     _need(held, LayerRange(0, 1))
     rows = _ids(_only(request.body, "tokens"), held)
@@ -170,7 +170,7 @@ async def embed(engine: Engine | None, request: Request) -> Response:
 
 
 async def forward(engine: Engine | None, request: Request) -> Response:
-    """Through ``X-Layer-Range`` (default: all that is held)."""
+    """Run the layers in ``X-Layer-Range`` (default: all held layers)."""
     held = _held(engine)
     layers = _layer_range(request.headers.get("x-layer-range"), held)
     tensors = decode_untrusted(request.body)
@@ -186,7 +186,7 @@ async def forward(engine: Engine | None, request: Request) -> Response:
 
 
 async def lm_head(engine: Engine | None, request: Request) -> Response:
-    """Residual after the last layer in, float32 logits out."""
+    """Return float32 logits for the last layer's residual."""
     held = _held(engine)
     spec = held.info.spec
     _need(held, LayerRange(spec.num_layers - 1, spec.num_layers))
@@ -267,7 +267,7 @@ async def _residual(tensor: Tensor, engine: Engine) -> _Rows:
     lead = tensor.shape[:-1]
     n = _counted(lead, engine, "hidden")
     wanted = residual_dtype(engine.info.dtype)
-    taken = list(dict.fromkeys((wanted, "F32"))) if wanted != "U8" else [wanted]  # digests are no numbers
+    taken = list(dict.fromkeys((wanted, "F32"))) if wanted != "U8" else [wanted]  # digests are not numbers
     if tensor.dtype not in taken:
         raise BadTensor(f"hidden must be {' or '.join(taken)}, not {tensor.dtype}", param="hidden")
     await _in_chunks(tensor.data, lambda part: _finite(part, tensor.dtype))
@@ -282,7 +282,7 @@ def _finite(part: bytes, dtype: str) -> bytes:
 
 
 async def _in_chunks(data: bytes, convert: Callable[[bytes], bytes]) -> bytes:
-    """Convert without holding up everybody else."""
+    """Convert without blocking the event loop."""
     parts = []
     for at in range(0, len(data), CHUNK_BYTES):
         parts.append(convert(data[at : at + CHUNK_BYTES]))

@@ -1,8 +1,8 @@
-"""The room as JSON documents: pure functions of the directory and of what this node knows of itself.
+"""The room's JSON documents and layer coverage, derived from the directory and this node's facts.
 
-Counted for a model: this node once it is ready, and alive, admitted, compatible peers that serve the same digest; of a model that
-is not this node's, whose shards it cannot judge, also those that nobody has refuted. Names are
-labels (unique in the room) everywhere. ``nodes`` counts who is alive, with layers or without.
+Coverage counts this node once it is ready, and alive, admitted, compatible peers with the same digest. This node cannot probe
+other models, so for those any peer not refused counts. Names are always labels, unique in the room. ``nodes`` counts live
+members, with or without layers.
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ from meshd.dtypes import DTYPES, file_format
 from meshd.vocabulary import Advert, Endpoint, LayerRange, ModelSpec, NodeStatus
 
 # --- coverage ---------------------------------------------------------------------------------------------------------
-# Which layers are held how often: segments between all ends of the held ranges. Pure.
-#
-# ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice. Segments that nobody holds are missing, not listed.
+# Replicas are counted per segment between range boundaries. Pure.
+# ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice. Segments without a holder are missing, not listed.
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
 
 
 def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
-    """Held layers as few ranges as possible."""
+    """Merge the held segments into as few ranges as possible."""
     found: list[LayerRange] = []
     for segment in held:
         if found and found[-1].end == segment.layers.start:
@@ -79,15 +78,15 @@ def missing(held: Iterable[LayerRange], num_layers: int) -> list[LayerRange]:
     return found
 
 
-# --- documents --------------------------------------------------------------------------------------------------------
+# --- hives ------------------------------------------------------------------------------------------------------------
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
-"""What every document of the room is made of."""
+"""The inputs of every room document."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hive:
-    """What the room holds of one model. ``holders[i]`` is who segment holder index ``i`` means."""
+    """The room's coverage of one model. Segments' holder indexes refer to ``holders``."""
 
     model: str
     digest: str
@@ -117,7 +116,7 @@ class Hive:
 
 
 def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
-    """What is held of the model ``digest``."""
+    """Return the coverage of the model ``digest``."""
     serving = [member for member in _present(directory) if member.advert.offer.digest == digest and digest]
     judged = spec is not None and spec.digest == digest
     holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
@@ -132,7 +131,7 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
 
 
 def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
-    """The model that this node's room means: its own, else the one that most members serve."""
+    """Return the room's model digest: this node's own, else the one that most members serve."""
     if spec is not None:
         return spec.digest
     me = directory.me
@@ -148,7 +147,7 @@ def served_models(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
 
 
 def known_models(directory: Directory, facts: NodeFacts, spec: ModelSpec | None) -> list[Hive]:
-    """Every model that somebody here means to serve, this room's first."""
+    """Every model that a member advertises, this room's first."""
     first = room_digest(directory, spec)
     digests = sorted(
         {member.advert.offer.digest for member in _present(directory) if member.advert.offer.digest} | {first}
@@ -164,8 +163,10 @@ def _present(directory: Directory) -> list[Member]:
 
 
 def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
-    """``judged``: this node proves shards of that model. Of another it cannot; requests for it are passed on whole to an entry
-    that does."""
+    """Whether a member counts towards coverage.
+
+    ``judged``: this node can probe that model. Requests for other models are forwarded to an entry that can.
+    """
     if member.advert.offer.layers is None or member.advert.draining:
         return False
     if member.node_id == directory.self_id:
@@ -310,13 +311,13 @@ def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
 
 
 def engine_of(advert: Advert) -> str | None:
-    """What computes the node's layers, or will as soon as they are loaded: it follows from their dtype."""
+    """Return the engine for the node's held or loading layers, derived from their dtype."""
     works = advert.offer.layers is not None or advert.offer.loading is not None
     return DTYPES[advert.offer.dtype].engine if works and advert.offer.dtype in DTYPES else None
 
 
 def http_of(member: Member) -> Endpoint | None:
-    """Where a member's HTTP is reached: what listens on every address is reached where its links are."""
+    """Return a member's HTTP address. A wildcard host is replaced by its link address."""
     http = member.advert.http
     return http.reached_at(_addresses(member)) if http is not None else None
 
@@ -326,7 +327,7 @@ def _mesh_address(member: Member) -> str | None:
 
 
 def _addresses(member: Member) -> Sequence[Endpoint]:
-    """Where its links are, best first: where its packets come from, with the port that it tells behind a port mapping."""
+    """Return a member's link addresses, best first: its packets' source host, with the advertised port behind a port mapping."""
     told, source = member.advert.addresses, member.source
     if source is None:
         return told
@@ -391,14 +392,14 @@ def status_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, 
 # --- the dashboard's document -----------------------------------------------------------------------------------------
 # ``GET /mesh/room`` and ``GET /mesh/targets``: the whole room in one document, for dashboards and for Prometheus.
 #
-# A dashboard asks every second, and ten of them may be open: the document is made at most once in `FRESH_S` for all of them.
+# A dashboard polls every second, and ten of them may be open: the document is cached for `FRESH_S`.
 
 FRESH_S: Final = 0.5
 EVENTS: Final = 60
 
 
 class RoomDocument:
-    """Makes the document, and keeps it for a moment."""
+    """Builds the room document and caches it briefly."""
 
     def __init__(self, node: ApiNode, in_flight: Callable[[], int]) -> None:
         self._node = node
@@ -434,7 +435,7 @@ class RoomDocument:
 
 
 def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:
-    """Prometheus' HTTP discovery: every node that did not leave, dead ones too, so that ``up`` says that they are."""
+    """Prometheus HTTP service discovery: every node that has not left. Dead nodes stay, so that ``up`` reports them."""
     found = []
     for member in members:
         endpoint = http_of(member)
