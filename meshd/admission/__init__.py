@@ -1,1 +1,1 @@
-"""Who has proven its layers: probes against the qspec, and what they came to. A joiner's arithmetic is tested, not believed."""
+"""Admission control: verifies a joining node's arithmetic with probes against the qspec, and keeps the verdicts."""

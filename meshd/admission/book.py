@@ -1,13 +1,15 @@
-"""The verdicts of this node on its peers, and whom to probe next.
+"""Admission verdicts on peers, and probe scheduling. Pure; times are in seconds.
 
-Owns what is known of each *subject*: one engine start of one node with one range of one model. A verdict dies with its
-subject, so a restart, another range or another model is proven anew. Local: no verdict is taken from a peer. A pure core:
-`next_probe` says whom to probe, the prober reports `passed`, `failed` or `unavailable`, `deadline` says when to ask again.
+A verdict covers one *subject*: a node's engine start with one range of one model. A restart, a new range or a new model needs a
+new probe. Verdicts are never taken from peers. `next_probe` returns the subject to probe. The prober reports `passed`, `failed`
+or `unavailable`. `deadline` returns when to call again.
 
-Invariants: probes go one by one, but a silent peer holds up the others for `OVERDUE_S` only, and at most `MAX_OUT` are out; an
-answer about a subject that no probe is out for is dropped; nothing is admitted without a probe unless admission is off. A probe
-that could not be made (link lost, target busy) is no verdict and is tried again soon; a failed one is tried again ever later,
-because what failed may have been mended. Seconds.
+Invariants:
+* Probes run one by one, but a silent peer delays the next by only `OVERDUE_S`. At most `MAX_OUT` are in flight.
+* A result without a probe in flight is dropped.
+* Nothing is admitted without a probe, unless admission is off.
+* A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
+* A failed probe is retried with exponential backoff, since the fault may get fixed.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from typing import Final
 from meshd.admission.qspec import sitting_s
 from meshd.vocabulary import Advert, LayerRange, NodeId
 
-PROBE_S: Final = 20.0  # a probe is given up so long after the device may have computed it: its task must have died
-OVERDUE_S: Final = 0.5  # an answer takes less, but from a device that is slow, or hangs
+PROBE_S: Final = 20.0  # grace after the expected compute time; beyond it the probe's task must have died
+OVERDUE_S: Final = 0.5  # only a slow or hung device takes longer
 MAX_OUT: Final = 8
 _FAILED_S: Final = (5.0, 300.0)  # first and longest pause after a failed probe
 _UNAVAILABLE_S: Final = (0.5, 30.0)
@@ -40,7 +42,7 @@ class Subject:
 
 
 def subject_of(advert: Advert) -> Subject | None:
-    """What of this advert can be proven; None while it holds nothing."""
+    """Return the advert's subject; None while it holds no layers."""
     if advert.offer.layers is None or not advert.offer.digest:
         return None
     return Subject(advert.node_id, advert.epoch, advert.offer.generation, advert.offer.layers, advert.offer.digest)
@@ -57,15 +59,15 @@ class _Entry:
 
 
 class VerdictBook:
-    """``enabled`` False (``--no-admit``): everybody is taken at their word, and says so."""
+    """This node's verdicts. With ``enabled`` False (``--no-admit``), all peers are admitted and marked as unprobed."""
 
     def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
         self._me, self._enabled = me, enabled
         self._entries: dict[Subject, _Entry] = {}
-        self._out: dict[Subject, tuple[float, float]] = {}  # since when, and when it is given up
+        self._out: dict[Subject, tuple[float, float]] = {}  # start time and deadline
 
     def observe(self, adverts: Iterable[Advert], now: float) -> None:
-        """Who is there now (alive or suspect). Subjects that are gone are forgotten, with the probe that was out."""
+        """Set the current (alive or suspect) peers. Forget vanished subjects and their probes in flight."""
         present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
         for gone in self._entries.keys() - present.keys():
             del self._entries[gone]
@@ -87,9 +89,9 @@ class VerdictBook:
         return (entry.admitted, entry.reason) if entry is not None else (None, "not yet probed")
 
     def next_probe(self, digest: str, now: float) -> Subject | None:
-        """Start a probe of this subject now; None if none is due or those that are out are to be waited for.
+        """Return the subject to probe now; None if none is due or probes in flight must finish first.
 
-        Those never probed go first: a newcomer may be the replica that somebody is waiting for.
+        Unprobed subjects go first: a newcomer may be the replica that a request is waiting for.
         """
         if not self._enabled or now < self._free_at():
             return None
@@ -97,14 +99,14 @@ class VerdictBook:
         if not due:
             return None
         chosen = min(due, key=lambda s: (self._entries[s].admitted is not None, self._entries[s].due, s))
-        # A probe that never comes back must not be asked for at once again.
+        # A probe that never returns must not be repeated immediately.
         until = self._entries[chosen].due = now + self._entries[chosen].patience_s
         self._out.pop(chosen, None)  # the newest is the last
         self._out[chosen] = now, until
         return chosen
 
     def passed(self, subject: Subject) -> bool:
-        """The probe came out right. True if the verdict is new; an answer that nobody waits for changes nothing."""
+        """Record a pass. Return True if the verdict is new; an unexpected result is ignored."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -112,7 +114,7 @@ class VerdictBook:
         return True
 
     def failed(self, subject: Subject, reason: str, now: float) -> bool:
-        """The probe came out wrong."""
+        """Record a failed probe."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -122,7 +124,7 @@ class VerdictBook:
         return True
 
     def unavailable(self, subject: Subject, reason: str, now: float) -> bool:
-        """The probe could not be made."""
+        """Record that the probe could not run."""
         entry = self._take(subject)
         if entry is None:
             return False
@@ -133,7 +135,7 @@ class VerdictBook:
         return True
 
     def quarantine(self, subject: Subject, reason: str, now: float) -> bool:
-        """A running node computed something wrong: refused from now, probed again after a while. True if it is news."""
+        """Refuse a running node that computed a wrong result, and probe it again later. Return True if the verdict is new."""
         entry = self._entries.get(subject)
         if entry is None or entry.admitted is False:
             return False
@@ -143,7 +145,7 @@ class VerdictBook:
         return True
 
     def deadline(self, digest: str) -> float:
-        """When `next_probe` may have something."""
+        """Return when to call `next_probe` again."""
         if not self._enabled:
             return NEVER
         due = min(
@@ -167,13 +169,13 @@ def _pause(bounds: tuple[float, float], times: int) -> float:
 
 
 class ProbeGate:
-    """The other side: a node lets itself be probed by one peer at a time, or a joiner would do nothing else for a while."""
+    """Lets one peer at a time probe this node. Otherwise probes would monopolise a joining node."""
 
     def __init__(self) -> None:
         self._inside: tuple[NodeId, float] | None = None
 
     def enter(self, prober: NodeId, now: float, limit_s: float = PROBE_S) -> bool:
-        """True if the probe may run. The same prober may start over; a place not left in time is free."""
+        """True if the probe may run. The same prober may start over; an expired slot is free."""
         if self._inside is not None and self._inside[0] != prober and now < self._inside[1]:
             return False
         self._inside = prober, now + limit_s

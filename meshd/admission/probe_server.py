@@ -1,7 +1,7 @@
-"""The probed side: lets peers probe this node's engine, one at a time, and put a few rows through it for a spot check.
+"""The probe server: runs peers' probes, one at a time, and their spot checks on this node's engine.
 
-Owns who may probe when. A joiner is probed by its whole room at once; whoever finds the place taken waits its turn, and the
-queue is bounded. The engine computes probes beside its sessions, in the same batches. Errors reach the prober through its stream.
+The whole room probes a joining node at once, so probers wait in a bounded queue. The engine batches probes together with its
+sessions. Errors reach the prober through its stream.
 """
 
 from __future__ import annotations
@@ -23,16 +23,13 @@ from meshd.links.interface import Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
 # --- running a probe --------------------------------------------------------------------------------------------------
-# Sitting a probe: how a stage runs the prompts it is given, whoever asks.
+# 1. The first prompt warms up two sessions and leaves its KV cache in them. One session is then dropped.
+# 2. The other prompts run concurrently, as real sessions do. One reuses the remaining session from position 0 and the rest
+#    get new ones, which exposes any stale state. Each is a prefill of all but three rows, then three cached steps.
+# 3. If the layers end the model, the last four positions run again with greedy sampling. Layers whose state cannot be
+#    rewound (convolutions, linear attention) also get the earlier positions again.
 #
-# Owns the order of runs. The first prompt warms up, in two sessions: it leaves its keys and values behind. One of them is
-# dropped. Then the others run side by side, as real sessions do: one *in* the session that is left, from position 0, each of
-# the rest in a new one. So whatever a stage keeps of an earlier session shows in one of them. Each prompt is a prefill of all
-# but three rows and three cached steps. Where the layers end the model, the last four positions are run once more, drawn
-# greedily; layers with a state that cannot be cut back (convolutions, linear attention) then get the positions before them
-# again.
-#
-# Errors: whatever the engine raises; Conflict when it is another engine than the request names.
+# Errors: the engine's own; Conflict if the request names a different engine.
 
 _numbers: Final = count()
 
@@ -85,12 +82,12 @@ class _Paper:
         self.ends = request.layers.end == engine.info.spec.num_layers
 
     def session(self) -> SessionId:
-        """A session that was never there."""
+        """Return a fresh session id."""
         self._sessions.append(SessionId(f"{self._name}-{len(self._sessions)}"))
         return self._sessions[-1]
 
     def clear(self) -> None:
-        """Leave nothing behind."""
+        """Drop all sessions."""
         for session in self._sessions:
             self._engine.drop(session)
 
@@ -101,11 +98,11 @@ class _Paper:
         return out, await self._greedy(session, rows, n) if self.ends else ()
 
     async def warm(self, session: SessionId, rows: bytes) -> Outcome:
-        """A whole prefill that nobody looks at."""
+        """Run a full prefill as a warm-up."""
         return await self.run(session, rows, ProbeStep(0, len(rows) // self._row_bytes, 0)), ()
 
     async def side_by_side(self, works: Sequence[Callable[[], Awaitable[Outcome]]]) -> list[Outcome]:
-        """All at once; their outcomes in order. Raises the first error of any."""
+        """Run ``works`` concurrently and return their outcomes in order. Raises the first error."""
         found: dict[int, Outcome] = {}
         errors: list[MeshdError] = []
 
@@ -124,7 +121,7 @@ class _Paper:
         return [found[number] for number in range(len(works))]
 
     async def run(self, session: SessionId, rows: bytes, step: ProbeStep) -> bytes:
-        """A step of a prompt's rows; the residuals it emits."""
+        """Run one step of a prompt and return its residuals."""
         return (await compute(self._engine, self._step(session, rows, step))).rows
 
     async def _greedy(self, session: SessionId, rows: bytes, n: int) -> tuple[int, ...]:
@@ -133,7 +130,7 @@ class _Paper:
             ran = await compute(
                 self._engine, self._step(session, rows, ProbeStep(start, COMPARED, COMPARED), Sampling())
             )
-        except NeedRows as short:  # a state that cannot be cut back: what it lacks goes in again
+        except NeedRows as short:  # the state cannot be rewound: resend the missing rows
             start = min(start, short.have)
             ran = await compute(
                 self._engine, self._step(session, rows, ProbeStep(start, n - start, COMPARED), Sampling())
@@ -172,7 +169,7 @@ class ProbeServer:
         self.answered = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """One probe. Raises what the caller should end the stream with: BadFrame, Busy, NotReady, the engine's errors."""
+        """Serve one probe. Raises the error to end the stream with: BadFrame, Busy, NotReady, the engine's errors."""
         limit_s = self._limit_s()
         work = self._spot(message) if message.kind == SpotRows.KIND else self._probe(peer, message, limit_s)
         answer: Message | None = None
@@ -204,7 +201,7 @@ class ProbeServer:
         return SpotAnswer(asked.digest, asked.generation, asked.layers, asked.n, out).message()
 
     def _limit_s(self) -> float:
-        """As long as the prober waits, and a little for those that were here before it."""
+        """Return the timeout: the prober's own, plus a little for queueing."""
         info = engine.info if (engine := self._engine()) is not None else None
         return ANSWER_S + (sitting_s(info.layers, info.layer_ms_64) if info is not None else 0.0)
 

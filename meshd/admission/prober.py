@@ -1,8 +1,7 @@
-"""The probing side: brings the book's verdicts about.
+"""The prober: sends admission probes and records the results in the `VerdictBook`.
 
-Owns when to look (at once when the room changes) and the exchange of one probe; the verdicts are the book's, the judgement is
-`qspec`'s. A probe that could not be made (no link, a busy or restarting node, no answer in time) is no verdict. Without
-something to compare with nobody is judged: peers stay "not yet probed" with the reason, until an expectation is had.
+It wakes as soon as the room changes. `qspec` judges the answers. A probe that could not run (no link, a busy or restarting node,
+a timeout) gives no verdict. Until reference outputs are available, peers stay "not yet probed", with the reason.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ from meshd.vocabulary import NodeId, NodeStatus
 _log = logging.getLogger(__name__)
 
 ANSWER_S: Final = 4.0
-"""A probe is a few small forwards; a device that takes longer says so in its advert's layer_ms."""
+"""A probe is a few small forward passes. A slower device gets more time by its advertised layer_ms."""
 
 _RETRY_S: Final = 1.0
 
 ExpectationSource = Callable[[str], Awaitable[Expected]]
-"""What is expected of stages of the model with a digest. Raises MeshdError saying why there is nothing."""
+"""Returns the reference outputs for a model digest. Raises MeshdError if there are none."""
 
 OnEvent = Callable[[str, Mapping[str, Any]], None]
 
 
 class Prober:
-    """Run it in a nursery; call `look` whenever the room changed. ``on_verdict`` is called after each news."""
+    """Probes peers. Run it in a nursery and call `look` when the room changes. ``on_verdict`` is called after each update."""
 
     def __init__(
         self,
@@ -64,11 +63,11 @@ class Prober:
         self.counters = {"probes_passed": 0, "probes_failed": 0, "probes_missed": 0, "quarantined": 0}
 
     def look(self) -> None:
-        """The room may have changed."""
+        """Wake the prober: the room may have changed."""
         self._news.set()
 
     def quarantine(self, node: NodeId, reason: str) -> None:
-        """A running node computed something wrong: no more traffic until it passes a probe again."""
+        """Stop traffic to a node that computed a wrong result, until it passes a probe again."""
         member = self._directory().get(node)
         subject = subject_of(member.advert) if member is not None else None
         if subject is not None and self._book.quarantine(subject, reason, trio.current_time()):
@@ -92,8 +91,8 @@ class Prober:
             self.quarantine(node, verdict.reason)
 
     async def run(self) -> None:
-        """Until cancelled."""
-        async with trio.open_nursery() as probes:  # the book says how many
+        """Probe until cancelled."""
+        async with trio.open_nursery() as probes:  # the book limits concurrency
             while True:
                 self._news = trio.Event()
                 now = trio.current_time()
@@ -114,18 +113,18 @@ class Prober:
     async def _bring_verdict(self, subject: Subject) -> None:
         member = self._directory().get(subject.node_id)
         if member is None or subject_of(member.advert) != subject:
-            return  # it has just gone, or begun to be another: the book will see
+            return  # the subject just left or changed; the book will notice
         try:
             expected = await self._expectations(subject.digest)
         except MeshdError as error:
             self._missed(subject, error.message)
             return
-        except Exception as error:  # noqa: BLE001  # such as a disk's refusal; it must not end the node
+        except Exception as error:  # noqa: BLE001 # such as a disk error; it must not end the node
             self._failed(subject, error)
             return
         try:
             verdict = await self._examine(subject, member, expected)
-        except (BadFrame, BadTensor) as error:  # it answers, and what it says is no answer
+        except (BadFrame, BadTensor) as error:  # a malformed answer fails the probe
             verdict = Judgement(False, error.message)
         except MeshdError as error:
             self._missed(subject, error.message)
@@ -142,7 +141,7 @@ class Prober:
             self._told("quarantine", subject, verdict.reason)
 
     async def _examine(self, subject: Subject, member: Member, expected: Expected) -> Judgement:
-        """Ask and judge. Raises MeshdError when there is no answer to judge."""
+        """Send a probe and judge it. Raises MeshdError when there is no answer to judge."""
         dtype, limit_s = member.advert.offer.dtype, _limit_s(member)
         cases = await trio.to_thread.run_sync(expected.cases, subject.layers, dtype, self._rng)
         with trio.move_on_after(limit_s):
@@ -171,7 +170,7 @@ class Prober:
             self._on_verdict()
 
     def _failed(self, subject: Subject, error: Exception) -> None:
-        """Something that nobody expected: logged whole."""
+        """Log an unexpected error with its traceback."""
         _log.error("a probe of %s failed", subject.node_id, exc_info=error)
         self._missed(subject, "the probe could not be made")
 
@@ -191,7 +190,7 @@ class Prober:
 
 
 def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
-    """The probe that puts ``cases`` to ``subject``."""
+    """Build the probe request for ``cases``."""
     return ProbeRequest(
         subject.digest,
         subject.generation,
@@ -202,7 +201,7 @@ def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
 
 
 def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str) -> Judgement:
-    """The judgement of an answer to ``cases``; the first of them only warmed up."""
+    """Judge an answer to ``cases``. The first case is only a warm-up."""
     asked = cases[1:]
     if len(answer.rows) != len(asked):
         return Judgement(False, "answers to another number of prompts")

@@ -1,21 +1,23 @@
-"""What a probe asks and what answers pass: the pure half of admission.
+"""Golden-output tests for admission: probe cases, row encoding and tolerances. Pure.
 
 A golden prompt has its ids, greedy ids and margins at every position. A probe of layers ``[a, b)`` feeds it as a prefill of all
-but three positions and three cached steps, in a slot that another session has just used, and compares the last four rows
-at ``b`` with the recorded ones. Rows are compared in float32 after decoding; see `rows`.
+but three positions and three cached steps, in a slot that another session has just used, and compares the last four rows at ``b``
+with the recorded ones. Rows are compared in float32 after decoding.
 
-Why rows and not the greedy id: the id alone passes a stage that skips a layer for 22 of 30 layers of SmolLM2-135M. Why
-cached steps: a stage that keeps a stale cache or counts positions wrongly gets a fresh prefill right. Ids are compared only where
-the recorded margin between the best two logits is above `MARGIN`: honest bf16 flips closer ones.
+Why rows and not the greedy id: the id alone passes a stage that skips a layer for 22 of 30 layers of SmolLM2-135M. Why cached
+steps: a stage that keeps a stale cache or counts positions wrongly gets a fresh prefill right. Ids are compared only where the
+recorded margin between the best two logits is above `MARGIN`: honest bf16 flips closer ones.
 
-Why medians over rows: honest rounding now and then sends one row far off, a large activation that rounds differently (6.5 % on a
-prompt of SmolLM2-135M) or a mixture's gate that was nearly undecided, so a gate on the worst row would refuse honest stages. What
-is compared is the median of all cached rows; then no prompt and no position may be far beyond that (`WORST`, by its lower
-median), which catches what only some prompts or only the prefill's row meet. Measured on SmolLM2-135M against fp32, ranges of 1
-to 30 layers: honest bf16 0.3-2.1 % and int8 0.8-3.8 %; any one layer left out, doubled or swapped 11 % or more, positions that
-shift after the prefill 6.3 %, a stale slot 35 %. With 32 untrained experts of GPT-OSS in 8 layers a third of the honest rows is
-off by more than the gate: such a probe fails now and then and is made again. The gates for fp16 and fp32 follow from their
-precision and are not measured. A quantised model has a gate of its own for each range: see `Noise`.
+Why medians over rows: correct rounding occasionally puts one row far off. The cause is a large activation that rounds differently
+(6.5 % on a prompt of SmolLM2-135M) or a near tie in an MoE router. A gate on the worst row would refuse honest stages. The median
+of all cached rows is compared. No prompt or position may be far beyond the gate either (`WORST`, by its lower median). This
+catches faults limited to some prompts or to the prefill row.
+
+Measured on SmolLM2-135M against fp32, ranges of 1 to 30 layers: honest bf16 0.3-2.1 % and int8 0.8-3.8 %; any one layer left out,
+doubled or swapped 11 % or more, positions that shift after the prefill 6.3 %, a stale slot 35 %. With 32 untrained experts of
+GPT-OSS in 8 layers a third of the honest rows is off by more than the gate: such a probe fails now and then and is retried. The
+gates for fp16 and fp32 follow from their precision and are not measured. A quantised model has a gate of its own for each range:
+see `Noise`.
 """
 
 from __future__ import annotations
@@ -45,8 +47,8 @@ EXACT: Final = "hash"  # the rehearsal engine's dtype: rows are digests and equa
 _NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their noise, Q4_K_M as Q8_0 beyond 3.1 times
 _LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
 _WIDEST_GATE: Final = 0.25
-_FORWARDS: Final = 20  # what a probe may come to on a device that computes its prompts one by one
-_LONGEST_S: Final = 240.0  # whoever claims to need more is waited for no longer
+_FORWARDS: Final = 20  # passes per probe on a device that runs the prompts one by one
+_LONGEST_S: Final = 240.0  # upper bound, whatever speed a node claims
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +62,11 @@ class GoldenPrompt:
 
 @dataclass(frozen=True, slots=True)
 class Noise:
-    """How far a quantised model's honest rows are from those of float32, as shares, for each layer: ``own`` when that layer alone
-    is run, ``drift`` when all from layer 0 on are. It is measured on a processor, which rounds activations to 8 bits; GPUs round
-    them as much or less."""
+    """Quantisation noise: the relative error of correct rows against float32, per layer.
+
+    ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
+    GPUs round as much or less.
+    """
 
     own: tuple[float, ...]
     drift: tuple[float, ...]
@@ -99,7 +103,7 @@ class PromptOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """``reason`` says what was wrong, for the peer list; ``error`` is the median relative error of the cached rows."""
+    """A probe's result. ``reason`` is for the peer list; ``error`` is the median relative error of the cached rows."""
 
     passed: bool
     reason: str
@@ -107,18 +111,18 @@ class Judgement:
 
 
 def probe_steps(length: int) -> list[ProbeStep]:
-    """How a prompt of so many ids (at least `COMPARED`) is run."""
+    """Return the steps for a prompt of ``length`` ids (at least `COMPARED`)."""
     prefill = length - STEPS
     return [ProbeStep(0, prefill, 1), *(ProbeStep(at, 1, 1) for at in range(prefill, length))]
 
 
 def sitting_s(layers: LayerRange, layer_ms_64: float) -> float:
-    """How long a device of that speed may compute at a probe of ``layers``: a small board with wide layers needs a minute."""
+    """Return the compute time allowed for a probe of ``layers``. A small board with wide layers needs a minute."""
     return min(_LONGEST_S, max(0.0, _FORWARDS * len(layers) * layer_ms_64 / 1000.0))
 
 
 def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PROMPTS) -> list[int]:
-    """Indexes of the prompts of one probe, other ones each time: a stage must not pass by remembering answers."""
+    """Return random prompt indexes for one probe, so that a stage cannot pass by memorising answers."""
     usable = [i for i, prompt in enumerate(prompts) if len(prompt.ids) >= COMPARED]
     return rng.sample(usable, min(count, len(usable)))
 
@@ -155,7 +159,7 @@ def judge(
 
 
 def _wrong_id(answer: PromptOutcome) -> str:
-    """What is wrong with the greedy ids, where there are any and the margin leaves no doubt."""
+    """Describe the first wrong greedy id with a decisive margin; "" if there is none."""
     prompt, first = answer.prompt, len(answer.prompt.ids) - COMPARED
     for i, got in enumerate(answer.greedy):
         if prompt.margin[first + i] > MARGIN and prompt.argmax[first + i] != got:
@@ -164,7 +168,7 @@ def _wrong_id(answer: PromptOutcome) -> str:
 
 
 def odd_one_out(rows: Sequence[bytes], n: int, *, hidden_size: int, dtype: str, wire_dtype: str) -> int | None:
-    """Which of three replicas' rows of one prefill disagrees with the other two; None if that cannot be said."""
+    """Which of three replicas' rows of one prefill disagrees with the other two; None if undecidable."""
     pairs = ((0, 1, 2), (0, 2, 1), (1, 2, 0))
     left_out = [
         other for a, b, other in pairs if agree(rows[a], rows[b], n, hidden_size, dtype=dtype, wire_dtype=wire_dtype)
@@ -182,11 +186,11 @@ def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtyp
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------
-# Residual rows as bytes and as numbers, without numpy: the daemon has none, and a probe is small.
+# Rows are converted without numpy: the daemon has none, and a probe is small.
 #
-# ``fp32`` is what the qspec holds; ``bf16`` and ``fp16`` are what stages send. Little-endian, row-major. Whole buffers go
-# through C loops (`array`, `struct`, one long integer), never one value at a time in Python: four prompts of sixteen rows of
-# 4,096 values take milliseconds. Errors: BadTensor for sizes that do not match, values that the dtype cannot hold.
+# ``fp32`` is what the qspec holds; ``bf16`` and ``fp16`` are what stages send. Little-endian, row-major. Whole buffers go through
+# C loops (`array`, `struct`, one long integer), never one value at a time in Python: four prompts of sixteen rows of 4,096 values
+# take milliseconds. Errors: BadTensor for sizes that do not match, values that the dtype cannot hold.
 
 
 def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array[float]:
@@ -240,7 +244,7 @@ def relative_errors(got: array[float], want: array[float], n: int) -> list[float
 
 
 def _to_bf16(values: bytes) -> bytes:
-    """Half of the dropped part is added to every value at once, as one long integer: a carry never leaves a finite value."""
+    """Round to bf16 by adding half a unit to all values at once, as one long integer. A carry never leaves a finite value."""
     halves = int.from_bytes(b"\x00\x80\x00\x00" * (len(values) // 4), "little")
     rounded = (int.from_bytes(values, "little") + halves).to_bytes(len(values) + 1, "little")[: len(values)]
     short = bytearray(len(values) // 2)
@@ -257,10 +261,8 @@ def _floats(body: bytes) -> array[float]:
 
 
 # --- what a stage is compared with ------------------------------------------------------------------------------------
-# What an honest stage answers to a probe: from a recorded qspec, or computed where the model is the rehearsal model.
-#
-# Owns the making of `Case`: the rows that go in, in the stage's own dtype, and the rows that must come out. Is handed a qspec's
-# content and knows neither its file nor the store. Blocking, for milliseconds: call it in a thread.
+# Each `Case` comes from a recorded qspec, or is computed for the rehearsal model. Input rows are in the stage's dtype. The caller
+# supplies the qspec's content. These calls block for milliseconds: run them in a thread.
 
 _HASH_MARGIN: Final = 8.0  # a digest's head leaves no doubt
 
@@ -272,11 +274,11 @@ class Case:
     prompt: GoldenPrompt
     rows: bytes
     want: bytes
-    gate: float | None = None  # how far from them; None: as the dtype allows
+    gate: float | None = None  # tolerance; None: the dtype's
 
 
 class Expected(Protocol):
-    """What is expected of stages of one model."""
+    """Reference outputs for the stages of one model."""
 
     @property
     def hidden_size(self) -> int: ...
@@ -285,8 +287,8 @@ class Expected(Protocol):
     def num_layers(self) -> int: ...
 
     def cases(self, layers: LayerRange, dtype: str, rng: Random, count: int = PROMPTS) -> list[Case]:
-        """Cases chosen afresh, the first of them to warm up with. Raises BadTensor for a dtype that cannot be probed,
-        ModelRefused for a qspec that cannot be read."""
+        """Return random cases; the first is a warm-up. Raises BadTensor for a dtype that cannot be probed, ModelRefused for a
+        qspec that cannot be read."""
         ...
 
 
@@ -328,7 +330,7 @@ class RecordedModel:
 
 
 class RehearsalModel:
-    """`Expected` of the rehearsal model: whoever knows (L, seed) computes what anybody must answer."""
+    """`Expected` of the rehearsal model, computed from (L, seed)."""
 
     def __init__(self, num_layers: int, seed: int) -> None:
         self._stage = HashStage(num_layers, seed)

@@ -1,9 +1,10 @@
-"""A node proves its engine to itself before it says that it holds anything.
+"""Self-check: a node probes its own engine before it advertises any layers.
 
-Owns the step between "loaded" and "ready": the same probe that neighbours make, put to the engine in this process. A device whose
-arithmetic or whose copy of the weights is broken finds out itself, and takes no traffic. Without a qspec, the node's own or a
-neighbour's, there is nothing to compare with: the engine is used, neighbours judge it when they can, and the log says so.
-Errors: EngineFailed saying what was wrong (the engine is closed then).
+The probe is the one that neighbours send, and runs between "loaded" and "ready". A device with broken arithmetic or damaged
+weights therefore takes no traffic. If neither this node nor a neighbour has a qspec, the engine is used unproven and that is
+logged. Neighbours judge it when they can.
+
+Errors: EngineFailed with the cause. The engine is then closed.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from meshd.inference.supervisor import Loader
 from meshd.vocabulary import LayerRange, NodeId
 
 EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
-ANSWER_S: Final = 60.0  # beyond what the engine measured of itself
+ANSWER_S: Final = 60.0  # added to the engine's measured compute time
 
 
 class ProvingLoader:
-    """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): they are taken as loaded."""
+    """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped."""
 
     def __init__(
         self,

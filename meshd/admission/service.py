@@ -33,14 +33,13 @@ from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
 # --- where the qspec comes from ---------------------------------------------------------------------------------------
-# What this node compares stages with: computed for the rehearsal model, else read from a qspec, its own or a neighbour's.
+# Reference outputs are computed for the rehearsal model. Other models need a qspec, and no peer is judged without one:
+# 1. It is normally stored with the model: `meshd pull` records it, and a fetch from neighbours includes it.
+# 2. If it is missing (pulled without torch), it is requested from neighbours. They hold the mesh key, so only its shape and
+#    model are checked.
+# 3. If they have none, a child process records it, provided that the engine and the whole model are here.
 #
-# Owns where the qspec comes from. A node that has the model has the qspec beside it, since `meshd pull` records it and a fetch
-# from neighbours brings it along. One whose copy has none (it was pulled where there is no torch) asks its neighbours, and
-# where none has one either, and torch and the whole model are here, records it in a child process; until then nobody is judged.
-# A neighbour's qspec is taken at its word, as its owner has the mesh key; it is checked for shape and model only.
-#
-# Errors: ModelNotFound, ModelRefused, saying what is missing and where it would come from.
+# Errors: ModelNotFound, ModelRefused, naming what is missing and where to get it.
 
 ASK_AGAIN_S: Final = 5.0
 
@@ -91,13 +90,13 @@ class Expectations:
         return await trio.to_thread.run_sync(self._read, digest)
 
     async def run(self) -> None:
-        """Record what is to be recorded, until cancelled."""
+        """Record queued qspecs, until cancelled."""
         async for folder in self._to_record:
             self._log(f"nobody has a qspec of {folder.name}: recording it")
             command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
             try:
                 done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
-            except OSError as error:  # no memory or no descriptor is left: whoever asks next has it tried again
+            except OSError as error:  # out of memory or descriptors; the next lookup retries
                 self._log(f"no qspec: {error.strerror or error}")
                 self._recorded.discard(folder)
                 continue
@@ -131,7 +130,7 @@ class Expectations:
 
 
 def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:
-    """What the qspec at ``path`` expects. Raises ModelRefused."""
+    """Load the qspec at ``path``. Raises ModelRefused."""
     qspec = QspecFile(path, spec)
     golden = [GoldenPrompt(each.ids, each.argmax, each.margin) for each in qspec.golden]
     noise = Noise(*qspec.noise) if qspec.noise else None
@@ -157,7 +156,7 @@ class AdmissionService:
     ) -> None:
         node_id = roster.self_id
         self._node_id, self._enabled, self._log = node_id, enabled, log
-        self._rng = random.SystemRandom()  # which prompts: nobody should know beforehand
+        self._rng = random.SystemRandom()  # the choice of prompts must be unpredictable
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text)
         )
@@ -187,7 +186,7 @@ class AdmissionService:
         log.subscribe(self._on_event)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._prober.run)
             nursery.start_soon(self._expectations.run)
@@ -198,12 +197,12 @@ class AdmissionService:
             self._prober.quarantine(event["peer"], event["reason"])
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
-        """A prefill has begun: one in a hundred is computed twice."""
+        """Offer a prefill for a spot check. One in a hundred is computed twice."""
         if self._enabled:
             self._spots.consider(ids, route)
 
     def proving(self, load: Loader) -> ProvingLoader:
-        """``load``, and the engine proven before it counts as loaded."""
+        """Wrap ``load`` so that each engine must pass the self-check."""
         return ProvingLoader(
             load,
             self._node_id,
@@ -214,7 +213,7 @@ class AdmissionService:
         )
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """A stream of a peer that probes this node. Raises what to end it with."""
+        """Serve a peer's probe stream. Raises the error to end it with."""
         await self._server.serve(peer, message, stream)
 
     @property

@@ -1,11 +1,10 @@
-"""Now and then a part of a real prefill is computed by a second replica too; the odd one of three is quarantined.
+"""Spot checks: a second replica recomputes part of a real prefill, and a replica outvoted by two others is quarantined.
 
-Owns which requests are checked (a share, drawn), which hop of them, and what follows from a disagreement. The prompt's first rows
-go through the route's hops up to the chosen one, without a session, and there through another replica as well. If the two
-disagree a third decides; where there is none, each is put to a probe against the qspec. Runs beside the answer and never delays
-or changes it. Position 0 is left out of the comparison: its activations are so large that they would hide every other row.
+Requests and hops are sampled at random. The prompt's first rows run through the route up to the chosen hop, without a session.
+Another replica then repeats that hop. If the two disagree, a third decides. Without a third, both are probed against the qspec. A
+check never delays or changes the answer. Position 0 is not compared: its large activations would mask all other rows.
 
-This finds devices that break while they serve. A node with the mesh key that wants to deceive can answer checks honestly.
+This finds devices that break while serving. A malicious node with the mesh key can still answer checks correctly.
 """
 
 from __future__ import annotations
@@ -67,12 +66,12 @@ class SpotChecker:
                 return
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run checks until cancelled."""
         async for ids, route in self._take:
             try:
                 await self._check(ids, route)
             except MeshdError:
-                continue  # a node that cannot be asked now is the business of gossip and routing
+                continue  # gossip and routing handle unreachable nodes
             except Exception:  # noqa: BLE001  # a check must not end the node; it is logged whole
                 _log.exception("a spot check failed")
 
@@ -111,7 +110,7 @@ class SpotChecker:
         return [m for m in directory.replicas(hop.layers, member.advert.offer.digest) if m.node_id != hop.node_id]
 
     def _agree(self, hop: Hop, rows: list[bytes], n: int) -> int | None:
-        """The odd one of three; of two: 1 where they disagree. None: all is well, or nothing can be said."""
+        """Return the index of the outlier of three, or 1 if two disagree. None: all agree, or undecidable."""
         member = self._directory().get(hop.node_id)
         engine = self._engine()
         if member is None:
@@ -126,7 +125,7 @@ class SpotChecker:
         return odd_one_out(tails, n - 1, hidden_size=width, dtype=dtype, wire_dtype=wire)
 
     async def _through(self, node: NodeId, hop: Hop, rows: bytes, n: int) -> bytes:
-        """``rows`` through the layers of ``hop`` at ``node``. Raises MeshdError when it cannot be asked."""
+        """Run ``rows`` through the layers of ``hop`` on ``node``. Raises MeshdError if it is unavailable."""
         with trio.move_on_after(ANSWER_S):
             if node == self._self_id:
                 engine = self._engine()
