@@ -1,4 +1,4 @@
-"""The parts of a daemon that are neither a protocol nor an interface: which model, how to load it, what to say of oneself.
+"""This node's lifecycle: model selection, stage loading, network wiring, health and status.
 
-`meshd/daemon.py` composes these with gossip, links, chain and API. Each module here owns one of the daemon's own affairs.
+`meshd/daemon.py` composes these modules with gossip, links, chain and API.
 """

@@ -1,6 +1,7 @@
-"""The alarm of a room: `gap_critical` when layers of the model lose their last replica, `covered` when all are back.
+"""Alarms for coverage gaps and overclaimed speed.
 
-A room that is only forming has gaps too; nobody is told of those.
+`gap_critical` is logged when layers lose their last replica, and `covered` when all are back. Gaps in a room that is still
+forming are not logged.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 
 class GapWatch:
-    """Looks at every new directory. ``look`` is cheap where nothing that serves has changed."""
+    """Checks each new directory for coverage gaps. ``look`` is cheap if routes are unchanged."""
 
     def __init__(self, log: EventLog) -> None:
         self._log: EventLog | None = log
         self._digest = ""
         self._version = -1
-        self._whole = False  # since this model is served all layers were held once
+        self._whole = False  # this model was fully covered at least once
         self._gaps: list[LayerRange] = []
 
     def stop(self) -> None:
-        """This node leaves: that its own layers go is no alarm here, and whoever stays tells of it."""
+        """Stop alarms because this node is leaving. The remaining nodes log any gap."""
         self._log = None
 
     def look(self, directory: Directory, spec: ModelSpec | None) -> None:
@@ -57,11 +58,11 @@ class GapWatch:
 
 
 # --- overclaimed speed ------------------------------------------------------------------------------------------------
-# Weighs what nodes claim against what their answers took, and shows who claims too much, by `routing.overclaim`.
 
 
 class OverclaimWatch:
-    """Tells the roster each node's ratio, and the log when one sinks below the limit."""
+    """Compares claimed and measured speed (`routing.overclaim`). Stores each ratio in the roster and logs a drop below the
+    limit."""
 
     def __init__(self, roster: Roster, log: EventLog) -> None:
         self._roster = roster
@@ -69,7 +70,7 @@ class OverclaimWatch:
         self._measured = Overclaims()
 
     def answered(self, route: tuple[HopReport, ...], tokens: int) -> None:
-        """An answer of so many tokens came over ``route``. Hops of jammed nodes and of nodes that left say nothing."""
+        """Record an answer's timings. Hops on jammed or departed nodes are ignored."""
         for hop in route:
             member = self._roster.directory.get(hop.node_id)
             if member is not None and not member.health.jammed:

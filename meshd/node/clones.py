@@ -1,8 +1,8 @@
-"""Two devices with one identity: a cloned disk. Peers keep to the one that answers; the other one takes a new identity.
+"""Clone detection: resolves two devices that share one identity after a disk was cloned.
 
-The two judge by the hello of a link, which only the holder of the node key can make now; datagrams may be old ones. The device
-that runs for longer keeps the identity. The new identity names the former one in its advert, so every node of the room knows the
-two.
+Peers stay with the device that responds. The two devices decide from the link hello, which proves current possession of the node
+key; datagrams may be old. The one with the longer uptime keeps the identity. The other takes a new one and advertises the former,
+so every node knows both.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ SHOWN_S: Final = 300.0
 
 
 def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s: float) -> bool:
-    """Whether the other device with our identity, whose ``hello`` this is, keeps it. ``age_s``: how long we run.
+    """Whether the clone that sent ``hello`` keeps the identity. ``age_s`` is this node's uptime.
 
-    1. A version that does not say how long it runs never gives way.
-    2. Of two that started together the boot ids decide, for both would call themselves the elder.
-    3. The elder keeps it.
+    1. A version that sends no uptime never yields.
+    2. If both started together, the boot ids decide, since each would consider itself older.
+    3. Otherwise the older one keeps it.
     """
     theirs, boot = hello.get("age_s"), hello.get("boot")
     if not isinstance(theirs, int | float) or not isinstance(boot, bytes):
@@ -42,7 +42,7 @@ class CloneWatch:
         self._logged: set[NodeId] = set()
 
     def look(self, directory: Directory) -> None:
-        """Compare a new directory."""
+        """Check a new directory for renewed identities."""
         for renewed in directory.members.values():
             former = renewed.advert.former
             kept = directory.get(former) if former is not None else None

@@ -1,6 +1,7 @@
-"""Health samples of this device, every 1.5 s: memory, load, battery, mains, temperature, lag.
+"""Device health: sampling, overload (jam) detection and the drain state.
 
-`meshd.device` reads the sensors. ``fill`` adds what the daemon alone knows (requests in flight, tokens/s, KV).
+Memory, load, battery, mains, temperature and lag are sampled every 1.5 s. `meshd.device` reads the sensors. ``fill`` adds the
+daemon's own figures (requests in flight, tokens/s, KV).
 """
 
 from __future__ import annotations
@@ -17,10 +18,8 @@ from meshd import device
 from meshd.vocabulary import MB, Health
 
 # --- jam detection ----------------------------------------------------------------------------------------------------
-# Is this device too busy, hot, full or empty to be given work? Pure, with hysteresis, so that it does not flicker.
-#
-# Each cause has a limit to become jammed and a milder one to stop; a cause must hold for two samples in a row to count and all
-# must be gone for four. A device that computes all day on all cores is not jammed: the load limit is far above that.
+# Pure. For hysteresis, each cause has separate limits for entering and leaving the jammed state. Entering takes two consecutive
+# samples with a cause; leaving takes four with none. The load limit is far above full use of all cores.
 
 _ENTER_SAMPLES: Final = 2
 _LEAVE_SAMPLES: Final = 4
@@ -28,7 +27,7 @@ _LEAVE_SAMPLES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class JamLimits:
-    """``(jammed beyond, free again within)`` of each cause."""
+    """``(enter, leave)`` thresholds of each jam cause."""
 
     ram_free_share: tuple[float, float] = (0.03, 0.06)
     load_per_core: tuple[float, float] = (8.0, 5.0)
@@ -38,12 +37,12 @@ class JamLimits:
 
 
 class JamDetector:
-    """Fed each sample, says whether the device is jammed."""
+    """Overload detection: decides whether the device is too busy, hot, or low on memory or battery for work."""
 
     def __init__(self, cores: int, limits: JamLimits | None = None) -> None:
         self._cores = max(1, cores)
         self._limits = limits or JamLimits()
-        self._run = 0  # samples in a row that speak against the present state
+        self._run = 0  # consecutive samples that contradict the current state
         self.jammed = False
 
     def judge(self, health: Health, loop_lag_s: float) -> bool:
@@ -54,7 +53,7 @@ class JamDetector:
         return self.jammed
 
     def causes(self, health: Health, loop_lag_s: float) -> list[str]:
-        """What is beyond its limit: the strict one while jammed, else the wide one."""
+        """Return the causes beyond their limit. The stricter limit applies while jammed."""
         i = 1 if self.jammed else 0
         limits = self._limits
         causes = {
@@ -82,14 +81,14 @@ class HealthSampler:
     def __init__(self, told: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
         self._told = told
         self._fill = fill
-        self._judge = JamDetector(os.cpu_count() or 1)  # the load is the machine's, so all its cores count
+        self._detector = JamDetector(os.cpu_count() or 1)  # the load is the machine's, so all its cores count
 
     async def run(self) -> None:
         lag_s = 0.0
         while True:
             try:
                 health = await trio.to_thread.run_sync(sample)
-            except OSError as error:  # out of descriptors, for one: what was told last is told on until it is too old
+            except OSError as error:  # e.g. out of descriptors; the last sample is gossiped until it expires
                 _log.info("the health of this device cannot be read: %s", error)
             else:
                 self._take(health, lag_s)
@@ -100,11 +99,11 @@ class HealthSampler:
     def _take(self, health: Health, lag_s: float) -> None:
         if self._fill is not None:
             health = self._fill(health)
-        self._told(replace(health, jammed=self._judge.judge(health, lag_s)))
+        self._told(replace(health, jammed=self._detector.judge(health, lag_s)))
 
 
 def sample() -> Health:
-    """This device as its sensors show it. Runs in a thread: some of them take milliseconds. Raises OSError without its memory."""
+    """Read the sensors. Runs in a thread, as some take milliseconds. Raises OSError if memory cannot be read."""
     memory = device.memory()
     battery_pct, on_ac = device.battery()
     return Health(
@@ -118,26 +117,25 @@ def sample() -> Health:
 
 
 # --- draining ---------------------------------------------------------------------------------------------------------
-# Whether this node hands its work over, and why: it was told to, or its battery runs out. Pure.
-#
-# Off mains and below ``below_pct`` in two samples in a row a node drains; back on mains, or `BACK_PCT` points above, it takes
-# work again, so that a charge at the edge does not flicker. Only the crossing counts: a node that was told to resume on a low
-# battery serves until it crosses again, and a recovered battery does not end a drain that somebody ordered. A device that knows
-# nothing of a battery or of mains never drains for it.
+# 1. A node drains after two consecutive samples off mains and below ``below_pct``.
+# 2. It resumes on mains, or `BACK_PCT` points above the limit (hysteresis).
+# 3. Only crossings count: a node resumed on a low battery serves until the next one.
+# 4. A recovered battery does not end an operator's drain.
+# 5. An unknown battery or mains state never causes a drain.
 
 BACK_PCT: Final = 5
 _SAMPLES: Final = 2
 
 
 class Draining:
-    """``below_pct`` 0: never for the battery."""
+    """The drain state, set by an operator or a low battery. ``below_pct`` 0 disables the battery rule. Pure."""
 
     def __init__(self, below_pct: int) -> None:
         self._below_pct = below_pct
         self._ordered = False
         self._battery = ""
         self._low = False
-        self._against = 0  # samples in a row that speak against `_low`
+        self._against = 0  # consecutive samples that contradict `_low`
 
     @property
     def reason(self) -> str:
@@ -145,11 +143,11 @@ class Draining:
         return "told to" if self._ordered else self._battery
 
     def order(self) -> None:
-        """Somebody wants it to."""
+        """Drain at an operator's request."""
         self._ordered = True
 
     def resume(self) -> None:
-        """Somebody wants it to take work, whatever the battery says."""
+        """Resume at an operator's request, regardless of the battery."""
         self._ordered, self._battery = False, ""
 
     def sample(self, health: Health) -> bool:

@@ -1,9 +1,8 @@
-"""What comes of looking for other nodes: an HTTP port given to ``--join`` is refused (what people paste, and what would be waited
-for in vain), and a node that finds no other logs what it tried.
+"""Join diagnostics: rejects an HTTP port given to ``--join``, and logs what was tried if no peer is found.
 
-The usual HTTP port is refused when the flag is read; of any other port only an answer tells. Asked is what has stayed silent as
-a mesh address for `PATIENCE_S` while nobody else of the room was heard, so a join that works costs nothing. A room whose first
-node names the others is silent too at first, so silence is no failure.
+People often paste the HTTP port, where a join would wait forever. The default one is rejected when the flag is parsed. Other
+ports need a test request. It is sent only after `PATIENCE_S` without any peer, so a working join costs nothing. Silence is not a
+failure: the first node of a room may name nodes that start later.
 """
 
 from __future__ import annotations
@@ -26,9 +25,11 @@ MAX_BYTES: Final = 64 * 1024
 
 
 class JoinCheck:
-    """``heard``: a node of the room has answered. ``tell`` is called once if none has in `SILENT_S`, with what ``dial``, which
-    makes a link to an address, raises then; and once more after `ALONE_S`, with the lines that ``survey`` returns of each
-    interface. ``survey`` is None where no network is searched."""
+    """Warns while no peer has answered, that is, while ``heard`` returns False.
+
+    1. After `SILENT_S`, ``tell`` gets the errors from calling ``dial`` on each address.
+    2. After `ALONE_S`, it gets the per-interface lines of ``survey``, which is None if no network is searched.
+    """
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class JoinCheck:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """That no node is heard, for as long as it is so."""
+        """The warnings to show until a peer answers."""
         if self._heard():
             return ()
         return tuple(text for text in (self._silence() if self._silent else "", self._searched) if text)
@@ -93,7 +94,7 @@ class JoinCheck:
             self._tell(self._silence())
 
     async def _why(self, endpoint: Endpoint) -> str:
-        """Why no link can be made there; "" where one can."""
+        """Return why dialling ``endpoint`` fails, or "" if it succeeds."""
         try:
             await self._dial(endpoint)
         except MeshdError as error:
@@ -103,7 +104,7 @@ class JoinCheck:
     def _silence(self) -> str:
         where = ", ".join(map(str, self._endpoints))
         reasons = "; ".join(self._reasons)
-        if "meshd key add" in reasons:  # it names its own cure
+        if "meshd key add" in reasons:  # the reason already includes the fix
             return f"no node answered at {where} (--join); still trying: {reasons}"
         return (  # a node with another mesh key does not answer at all
             f"no node answered at {where} (--join); still trying{reasons and ': '}{reasons}. Is a node there, is its mesh port"
@@ -120,7 +121,7 @@ async def _refuse_http_port(endpoint: Endpoint) -> None:
 
 
 def mesh_port_untrusted(answer: bytes) -> int | None:
-    """The mesh port that a node's ``/status`` tells; None when it tells none."""
+    """Return the mesh port in a ``/status`` response, or None."""
     try:
         document = json.loads(answer.partition(b"\r\n\r\n")[2])
         return Endpoint.parse(document["mesh"], MESH_PORT).port
@@ -129,7 +130,7 @@ def mesh_port_untrusted(answer: bytes) -> int | None:
 
 
 async def _ask(endpoint: Endpoint) -> bytes:
-    """What answers an HTTP request there; b"" when nothing does, or not in time."""
+    """Return the raw response to ``GET /status``; b"" if none arrives in time."""
     got = b""
     with trio.move_on_after(ANSWER_S):
         try:
@@ -141,5 +142,5 @@ async def _ask(endpoint: Endpoint) -> bytes:
                     if len(got) > MAX_BYTES:
                         break
         except (OSError, trio.BrokenResourceError):
-            pass  # nobody is there: gossip goes on asking
+            pass  # nothing listens there; gossip keeps trying
     return got

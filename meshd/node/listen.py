@@ -1,4 +1,4 @@
-"""The addresses a daemon listens on: all of them bound before anything else is built, or none."""
+"""Listening sockets and HTTP access rules. Sockets are bound all or none, before anything else is built."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from meshd.vocabulary import Endpoint
 
 @dataclass(frozen=True, slots=True)
 class Sockets:
-    """Everything bound. Links and gossip have one port, TCP and UDP."""
+    """The bound sockets. Links (TCP) and gossip (UDP) share a port."""
 
     web: list[trio.SocketListener]
     links: list[trio.SocketListener]
@@ -58,11 +58,10 @@ async def _close(listeners: list[trio.SocketListener]) -> None:
 
 
 # --- access -----------------------------------------------------------------------------------------------------------
-# Who may ask this node what: its API keys and its own names, out of its configuration and the room's keys.
 
 
 def guards_of(config: Config, ring: KeyRing | None) -> Guards:
-    """Who may ask what. Raises UsageError, LocalError for the key file."""
+    """Build the API keys and allowed host names from the config and key ring. Raises UsageError, LocalError for the key file."""
     keys = [ApiKey.of(key, Right.ADMIN, own=True) for key in (ring.api_keys() if ring else ())]
     if config.api_key_file is not None:
         try:
@@ -78,7 +77,7 @@ def guards_of(config: Config, ring: KeyRing | None) -> Guards:
         open_read=config.open_read,
         open_all=config.insecure_lan and not keys,
     )
-    device = socket.gethostname()  # what the network calls it, whatever --name calls it
+    device = socket.gethostname()  # the network name, regardless of --name
     told = [endpoint.host for endpoint in (config.advertise, config.advertise_http) if endpoint is not None]
     own = [config.name, device, device.partition(".")[0], *told]
     return Guards(access, host_names(own))

@@ -1,6 +1,7 @@
-"""Starts the engine that holds a range: the rehearsal model in this process, any other in a worker.
+"""Stage loading: fetches a range's weights and starts its engine.
 
-Owns the arithmetic between the capacity given to meshd and what a worker may take; refuses before anything is allocated.
+The rehearsal model runs in this process, others in a worker. The worker's memory budget is derived from the node's capacity. A
+range that does not fit is rejected before any allocation.
 """
 
 from __future__ import annotations
@@ -32,16 +33,14 @@ from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import MB, LayerRange, stored_name
 
 # --- weights ----------------------------------------------------------------------------------------------------------
-# Sees to it that what some layers need is on this disk before they are loaded.
-#
-# Owns the order of sources: this disk, the neighbours, then the model's own source (unless ``--offline``). What is missing here
-# and to be had nowhere is named by file and layer. Errors: ModelRefused, StoreFull, StateError.
+# Sources, in order: this disk, the neighbours, the model's own source (unless ``--offline``). Unavailable weights are reported by
+# file and layer. Errors: ModelRefused, StoreFull, StateError.
 
 Pull = Callable[[str, LayerRange], Awaitable[None]]
 
 
 class Weights:
-    """``pull`` fetches layers of a model by name from its source; None where that is not allowed."""
+    """Fetches missing weights. ``pull`` downloads layers from the model's source; None if that is not allowed."""
 
     def __init__(self, fetcher: Fetcher, pull: Pull | None) -> None:
         self._fetcher = fetcher
@@ -77,7 +76,7 @@ class Weights:
 
 
 def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
-    """What is missing of ``layers``. Raises ModelRefused where the model was stored without it: nobody can complete that."""
+    """Return an error naming what ``layers`` lack. Raise it if the model was stored incomplete, as no fetch can fix that."""
     try:
         tensors_of(folder, layers)
     except ModelRefused as error:
@@ -98,7 +97,7 @@ def log_worker_line(line: str) -> None:
 
 
 def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
-    """The election's numbers as this node was told them, and as the model allows."""
+    """Return the election settings for this config and model."""
     return ElectionSettings(
         target_replicas=config.target_replicas,
         kv_reserve=config.kv_reserve,
@@ -108,8 +107,10 @@ def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
 
 
 def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
-    """Where other nodes' ranges begin and end within ``layers``: routes may enter and leave there. The most frequent places,
-    as each costs an engine that cuts its layers some of its speed."""
+    """Return the boundaries of other nodes' ranges within ``layers``, where routes may enter and leave.
+
+    Only the most frequent are kept, since each slows an engine that splits its layers.
+    """
     adverts = [member.advert for member in taking_part(directory) if member.advert.offer.digest == digest]
     ranges = [
         held
@@ -168,7 +169,7 @@ class StageLoader:
             generation=generation,
             log=log_worker_line,
             options=WorkerOptions(
-                dtype=served.spec.dtype,  # what the digest promises, whatever this node's config or the model's says
+                dtype=served.spec.dtype,  # fixed by the digest; overrides the node's and the model's config
                 threads=self._config.threads or 0,
                 deterministic=self._config.deterministic,
                 memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,

@@ -1,7 +1,6 @@
-"""Which model this node serves, and where it is on this device.
+"""Model resolution: maps ``--model`` and ``--dtype`` to a spec and a local folder.
 
-Owns the way from ``--model`` and ``--dtype`` to a spec and a folder. Fetching runs in a child process (`meshd pull`): the
-hub's and GGUF's libraries are far larger than the daemon.
+Downloads run in a child process (`meshd pull`), because the hub and GGUF libraries are far larger than the daemon.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def named(config: Config, store: ModelStore) -> LocalModel | None:
 
 
 def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
-    """What the room serves, if it is in the store."""
+    """Return the stored model with this digest, or None."""
     found = store.by_digest(digest)
     return LocalModel.stored(found) if found is not None else None
 
@@ -44,7 +43,7 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Loc
     if model is None:
         return None
     if config.dtype not in ("auto", model.spec.dtype) and "@" not in model.name:
-        # Another arithmetic gives other tokens, so it is another model to the room.
+        # A different dtype yields different tokens, so it counts as a different model.
         variant = store.find(f"{model.name}@{config.dtype}")
         if variant is None:
             raise ModelNotFound(f"--dtype {config.dtype} is not possible for {model.name}")
@@ -53,8 +52,11 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Loc
 
 
 async def fetch(name: str, state_dir: Path, log: Callable[[str], None], layers: LayerRange | None = None) -> None:
-    """`meshd pull` in a child process; ``log`` gets its lines. ``layers``: the only ones needed. Raises ModelRefused when another
-    try cannot help (no source has the model, or it cannot be served), else LocalError with the child's last words."""
+    """Run `meshd pull` in a child process and pass its lines to ``log``. ``layers`` limits the download.
+
+    Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
+    last line.
+    """
     command = [sys.executable, "-m", "meshd", "pull", stored_name(name), "--state-dir", str(state_dir), "--json"]
     if layers is not None:
         command += ["--layers", str(layers)]
@@ -88,7 +90,7 @@ async def fetch(name: str, state_dir: Path, log: Callable[[str], None], layers: 
 
 
 def _code_of(document: bytes) -> str:
-    """The error code in what `meshd pull --json` printed; "" when it died without a word."""
+    """The error code in what `meshd pull --json` printed; "" if there is none."""
     try:
         return str(json.loads(document)["error"]["code"])
     except (ValueError, KeyError, TypeError):

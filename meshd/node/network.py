@@ -1,4 +1,4 @@
-"""This node's place in the network: its links and its gossip, wired to each other and to the mesh key and the block list."""
+"""Network wiring: links, gossip, the hello, ``--next`` replicas, the block list and key rotation."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ class Network:
                 self.cloned.set()
 
     def _on_key(self, ring: KeyRing) -> None:
-        """Use a changed ring everywhere, or raise and change nothing: datagrams and links under different rings find no room."""
+        """Apply a new key ring atomically, or raise. With different rings for datagrams and links, the node finds no room."""
         self.links.security, self.guards = LinkTls(self._identity.key, ring), guards_of(self._config, ring)
         self.ring = ring
         self.gossip.rekey(ring)
@@ -201,7 +201,7 @@ def _first_advert(config: Config, identity: Identity, sockets: Sockets, former: 
 
 
 # --- --next replicas --------------------------------------------------------------------------------------------------
-# Keeps a link open to each ``--next`` replica, so that it is known, watched, and back within a second of its return.
+# An open link keeps each replica known and watched, and restores it within a second of its return.
 
 REDIAL_S: Final = 0.4
 
@@ -218,7 +218,7 @@ async def _keep(links: Links, endpoint: Endpoint, log: EventLog) -> None:
     peer: NodeId | None = None
     while True:
         try:
-            # A pair keeps few connections: a new one for each that gave way to another would drive that one out in turn.
+            # Connections per pair are limited. Redialling after each replacement would evict the replacement.
             link = links.live(peer) if peer is not None else None
             if link is None:
                 link = await links.dial(endpoint)
@@ -232,16 +232,14 @@ async def _keep(links: Links, endpoint: Endpoint, log: EventLog) -> None:
 
 
 # --- the block list ---------------------------------------------------------------------------------------------------
-# Closes the links of nodes that were put on the block list while they were linked.
-#
-# The list is asked when a link is made; a device that is reported stolen has made its links long before. Without this it would
-# stay a member through them, whatever key the room changes to.
+# The list is checked when a link opens, but a device reported stolen already has links. Unless they are closed, it stays a member
+# through any key rotation.
 
 BLOCK_LIST_POLL_S: Final = 2.0
 
 
 class Closable(Protocol):
-    """What this needs of the link pool."""
+    """The part of the link pool that `watch_bars` uses."""
 
     @property
     def peers(self) -> Sequence[NodeId]: ...
@@ -260,18 +258,16 @@ async def watch_bars(links: Closable, barred: Container[NodeId], log: EventLog) 
 
 
 # --- key rotation -----------------------------------------------------------------------------------------------------
-# Takes up a changed mesh key while the daemon runs, so that a rotation costs no link and no request.
-#
-# `meshd key add | use | drop` rewrite the file; every two seconds its stamp is looked at. A file that is damaged or gone, or a
-# key that cannot be used now, is said once and changes nothing, and is tried again at each look: a running room is worth more
-# than a half-written file.
+# The mesh key is reloaded at run time, so a rotation drops no link or request. `meshd key add | use | drop` rewrite the file,
+# which is polled every two seconds. A damaged or missing file, or an unusable key, is logged once and retried at each poll. The
+# current keys stay in use, so a half-written file cannot stop the room.
 
 KEY_POLL_S: Final = 2.0
 
 
 async def watch_key(path: Path, ring: KeyRing, use: Callable[[KeyRing], None], log: EventLog) -> None:
-    """Call ``use``, which may raise a MeshdError and then has changed nothing, with each new ring. Runs until cancelled."""
-    seen: tuple[int, int] | None = (0, 0)  # no file's: it may have changed since ``ring`` was read
+    """Call ``use`` with each new ring, until cancelled. If ``use`` raises MeshdError, it must have changed nothing."""
+    seen: tuple[int, int] | None = (0, 0)  # matches no file: it may have changed since ``ring`` was read
     said = ""
     while True:
         await trio.sleep(KEY_POLL_S)

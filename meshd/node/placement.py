@@ -36,7 +36,7 @@ class Placement:
 
 
 def on_processor(config: Config) -> Placement:
-    """The capacity that is set, else what is free now, less the runtime and a reserve for the device."""
+    """CPU placement: the configured capacity, else free memory minus the runtime and a reserve."""
     if config.capacity_mb is not None:
         return Placement(config.capacity_mb)
     runtime_mb = max((kind.runtime_mb for kind in ENGINES.values() if kind.installed), default=RUNTIME_MB)

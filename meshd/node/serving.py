@@ -1,9 +1,8 @@
-"""From "no model yet" to layers that run: finds the model, starts its text side, and says which layers to hold.
+"""The serving service: finds the model, starts its tokenizer and joins the election for layers.
 
-Owns which model this node serves (`served`), its tokenizer (`text`), its part in the election (`electing`) and why it serves
-nothing (`reason`). A node whose model is not here yet, or too large for a single layer, is a member and an entry all the same:
-of a model that is not in the store it takes the small files from the neighbours, and weights only for layers that it gets. A
-model that no neighbour has comes from its own source, whole.
+A node is a member and an entry even if it lacks the weights or cannot fit one layer. For a model that is not in the store, it
+fetches the small files from neighbours, and weights only for its assigned layers. If no neighbour has the model, all of it is
+pulled from its source. `reason` explains why a node serves nothing.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import Capability, LayerRange, NodeId, NodeStatus, stored_name
 
 LOOK_S: Final = 0.25
-NEIGHBOURS_S: Final = 3.0  # a room is heard of within a second or two; only then a model's own source is asked
+NEIGHBOURS_S: Final = 3.0  # delay before pulling from the source; discovery takes a second or two
 RETRY_S: Final = 10.0
 
 
@@ -62,16 +61,16 @@ class ServingService:
         self.supervisor: EngineSupervisor | None = None
         self._election: ElectionService | None = None
         self._trouble = ""
-        self._meet_from = 0.0  # neighbours are asked for the model from then on
+        self._meet_from = 0.0  # earliest time to request the model from neighbours
 
     @property
     def reason(self) -> str:
-        """Why this node serves nothing, "" if there is nothing to say."""
+        """Why this node serves nothing; "" if no reason is known."""
         return self._trouble or self.lacking or (self._election.reason if self._election is not None else "")
 
     @property
     def lacking(self) -> str:
-        """Which engine this device would need to hold layers, "" if it has it. Without one it takes no part in the election."""
+        """A message naming the engine this device lacks, or "". Without the engine it stays out of the election."""
         local = self.served.local
         if local is None or local.folder is None:
             return ""
@@ -94,8 +93,11 @@ class ServingService:
         await self._election.serve_hold(peer, message, stream)
 
     async def run(self) -> None:
-        """Until cancelled. The daemon ends with what this raises: DoesNotFit for a pinned range that cannot be, ModelRefused for
-        a model that cannot come, UsageError for a GPU that is not there."""
+        """Run until cancelled.
+
+        Errors end the daemon: DoesNotFit for a pinned range, ModelRefused for an unobtainable model, UsageError for a missing
+        GPU.
+        """
         async with trio.open_nursery() as nursery:
             served = (await self._find()).within(self._config.context)
             self._placement, self.served.local = await place(self._config, served, self._placement), served
@@ -105,7 +107,7 @@ class ServingService:
             await self._elect(nursery, served)
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
-        """False: not now, as its process came to nothing. A tokenizer that is refused will be refused again."""
+        """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
         try:
             if served.folder is None:
                 self.served.text = HashText()
@@ -118,7 +120,7 @@ class ServingService:
         return True
 
     async def _start_text_later(self, nursery: trio.Nursery, served: LocalModel) -> None:
-        """A device short of memory may have some in a while; else it would be no entry before its next start."""
+        """Retry the tokenizer, as memory may free up. Otherwise the node could not be an entry until restarted."""
         await trio.sleep(RETRY_S)
         while not await self._start_text(nursery, served):
             await trio.sleep(RETRY_S)
@@ -144,7 +146,7 @@ class ServingService:
             await trio.sleep(LOOK_S)
 
     async def _from_neighbours(self) -> LocalModel | None:
-        """The model that was named, or that the room serves, from whoever has it."""
+        """Get the named model, or the room's, from any node that has it."""
         digest = rooms_digest(self._roster.directory, self._config.model)
         if not digest:
             return None
@@ -156,19 +158,19 @@ class ServingService:
                 held = await self._fetcher.meet(digest)
             except MeshdError as error:
                 self._trouble = error.message
-                if isinstance(error, StoreFull | StateError):  # this disk's: the same megabytes would come for nothing
+                if isinstance(error, StoreFull | StateError):  # local disk error: refetching at once is wasted
                     self._meet_from = trio.current_time() + RETRY_S
                 return None
         return model.named(self._config, self._store) if self._config.model is not None else held
 
     def _may_come(self, refusals: int) -> bool:
-        """Whether a neighbour may still bring a model that its source refused so often."""
+        """Whether a neighbour may still supply a model after ``refusals`` refusals by its source."""
         if self._roster.directory.peers:
-            return refusals < 2  # one that starts now shows its model before the next try
-        return bool(self._config.join or self._config.next)  # one that was named may start later
+            return refusals < 2  # a starting peer advertises its model before the next try
+        return bool(self._config.join or self._config.next)  # a configured peer may start later
 
     async def _fetch(self, name: str) -> LocalModel | None:
-        """From the model's source. Raises ModelRefused when that will never give it; other failures are for now."""
+        """Pull from the model's source. Raises ModelRefused for a permanent failure; others are temporary."""
         self._trouble = f"fetching {name}"
         try:
             await self._pull(name)
@@ -222,8 +224,10 @@ class ServingService:
 
 
 def rooms_digest(directory: Directory, name: str | None = None) -> str:
-    """The model that most peers serve, of those called ``name`` if one is given; "" while none does. Whoever is gone serves
-    nothing: a room that changed its model remembers for a while who served the one before."""
+    """Return the digest that most peers serve, among models called ``name`` if given; "" if none.
+
+    Dead and departed members do not count: after a model change, their old adverts linger.
+    """
     serving = [
         member.advert
         for member in directory.peers

@@ -1,4 +1,4 @@
-"""What this node shows of itself: its advert to peers, its status to the API, and its state and alarms in the event log."""
+"""Node status reporting: its advert to peers, its status to the API, and its state and alarms in the event log."""
 
 from __future__ import annotations
 
@@ -195,14 +195,15 @@ class ThisNode:
 
 
 # --- status -----------------------------------------------------------------------------------------------------------
-# What this node tells of itself on ``/status``: pure functions of its parts' states.
 
 LOOKING: Final = "the model is not here: looking for it among the neighbours"  # with --offline, for as long as it takes
 
 
 def state_of(held: StageState, *, draining: str, named: bool, found: bool, pinned: bool, why: str) -> tuple[str, str]:
-    """(state, reason). ``draining``: why it does, "" if not; ``named``: a model was asked for; ``found``: it is here;
-    ``pinned``: layers were asked for."""
+    """Return (state, reason) for ``/status``.
+
+    ``draining``: the drain reason or ""; ``named``: a model is configured; ``found``: it is here; ``pinned``: layers are set.
+    """
     if draining:
         return "draining", draining
     if held.loading is not None and held.loading.stage == "proving":
@@ -219,13 +220,15 @@ def state_of(held: StageState, *, draining: str, named: bool, found: bool, pinne
 
 
 def settled(state: str, reason: str, *, expects: bool) -> bool:
-    """True once it is known what this node is for: it serves layers, or stays an entry without any. ``expects``: it has a model
-    or a room to join, so an observer that only waits for its election or for the room's model is not there yet."""
+    """True once the node's role is settled: it serves layers, or stays an entry without any.
+
+    ``expects``: it has a model or a room to join. An observer waiting for the election or the room's model is then unsettled.
+    """
     return state == "ready" or (state == "observer" and not (expects and reason.endswith("yet")))
 
 
 def with_work(health: Health, engine: Engine | None, in_flight: int) -> Health:
-    """The device's health completed with what meshd does on it."""
+    """Return ``health`` with meshd's own load added."""
     if engine is None:
         return replace(health, in_flight=in_flight)
     work = engine.health()
@@ -240,13 +243,12 @@ def with_work(health: Health, engine: Engine | None, in_flight: int) -> Health:
 
 
 # --- the listening and ready lines ------------------------------------------------------------------------------------
-# The lines by which a node says where it is and what it serves: `listening` once, `ready` for each thing it is ready for.
 
 _OPENING: Final = "for a room with others: `meshd key new`, or `meshd key add` with their key, then start it again"
 
 
 class Announcer:
-    """``told`` is what it last was ready for, "" before that."""
+    """Logs `listening` once, and `ready` for each new model or range. ``told`` holds the latest one, "" at first."""
 
     def __init__(self, log: EventLog, where: Callable[[], tuple[Endpoint, Endpoint]]) -> None:
         """``where``: the HTTP and the mesh address at which this node is reached now."""
@@ -255,7 +257,7 @@ class Announcer:
         self._where = where
 
     def listening(self, *, alone: bool) -> None:
-        """``alone``: no other device can reach it, so the line says how they get in."""
+        """Log `listening`. If no other device can reach this node (``alone``), add how to open it."""
         hint = f"this device only; {_OPENING}" if alone else None
         url, mesh = self._addresses()
         text = f"{url} mesh {mesh}" + (f" ({hint})" if hint else "")
@@ -274,7 +276,7 @@ class Announcer:
         *,
         expects: bool,
     ) -> None:
-        """Say it if ``state`` (state, reason) is one to stay in and this was not said last. ``expects``: see `settled`."""
+        """Log `ready` if ``state`` is settled and the model or range has changed. ``expects``: see `settled`."""
         what = f"{spec.name if spec else 'no model'} {layers or 'no layers'}"
         if what == self.told or not settled(*state, expects=expects):
             return
@@ -282,7 +284,7 @@ class Announcer:
         healthy = sum(member.state == "alive" for member in directory.peers)
         url, mesh = self._addresses()
         text = f"{what} {url} mesh {mesh} {healthy} healthy peer{'' if healthy == 1 else 's'}"
-        # A node that stays an entry looks like one that serves, but for this.
+        # Only the reason distinguishes an entry-only node from a serving one.
         reason = state[1] if layers is None else ""
         if reason:
             text += f"; {reason}"

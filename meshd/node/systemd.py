@@ -1,9 +1,7 @@
-"""Tells the service manager how this daemon is: systemd's notification protocol, with the standard library alone.
+"""systemd's notification protocol (sd_notify), using only the standard library.
 
-Datagrams of ``KEY=VALUE`` lines to the socket that ``NOTIFY_SOCKET`` names. Where there is none nothing is sent. A manager
-that does not listen costs a datagram, never an error: sending does not wait.
-
-``WATCHDOG=1`` comes from a task of the event loop, so it stops exactly when the loop does; the manager then starts us anew.
+Sends datagrams of ``KEY=VALUE`` lines to ``NOTIFY_SOCKET``, if set. Sending never blocks or fails, even if the manager is not
+listening. An event loop task sends ``WATCHDOG=1``, so it stops when the loop does. The manager then restarts the daemon.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ _STATUS_S: Final = 5.0
 
 
 class Notifier:
-    """One daemon's line to its manager. A context manager that closes the socket."""
+    """The socket to the service manager. A context manager that closes the socket."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
@@ -47,7 +45,7 @@ class Notifier:
                 self._socket.sendto(text.encode(), self._address)
 
     async def run(self, status: Callable[[], str]) -> None:
-        """Feed the watchdog twice in its time and tell ``status`` when it changes, until cancelled."""
+        """Ping the watchdog twice per interval and send ``status`` when it changes, until cancelled."""
         if self._socket is None:
             return
         told = ""
@@ -69,7 +67,7 @@ def _address(text: str) -> str:
 
 
 def _watchdog_s(environ: Mapping[str, str]) -> float | None:
-    """How often the manager wants to hear of us; None: not at all, or not from this process."""
+    """Return the watchdog interval; None if it is off or meant for another process."""
     limit, pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
     if not limit.isdigit() or int(limit) == 0 or (pid and pid != str(os.getpid())):
         return None

@@ -1,11 +1,11 @@
-"""Watchdog: restarts a daemon whose event loop no longer turns.
+"""Watchdog: restarts a daemon whose event loop is stuck.
 
-The process replaces itself: same pid, same arguments. So it works however the daemon was started: in a terminal, by cron, by
-Termux:Boot, in a container. systemd's own watchdog (see `notify`) stays beside it, for a call that holds the interpreter's lock.
+The process re-execs with the same pid and arguments, so this works from a terminal, cron, Termux:Boot or a container. systemd's
+watchdog (see `node.systemd`) still covers a call that holds the GIL.
 
-A thread asks the loop for a sign of life each second and counts the questions without an answer. It counts no time: a suspended
-laptop or a process stopped by SIGSTOP, strace or gdb asks no questions, and a busy machine slows both threads alike. A Python
-debugger stops the loop alone, therefore none restarts while one is loaded.
+A thread pings the loop every second. It counts unanswered pings rather than time: a suspended laptop or a process stopped by
+SIGSTOP, strace or gdb sends none, and a busy machine slows both threads alike. A Python debugger stops only the loop, so restarts
+are disabled while one is loaded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import trio
 from meshd.eventlog import takes
 
 LOOK_S: Final = 1.0
-LIMIT: Final = 60  # questions; peers replace a silent node after a few seconds, so only this node's own return waits
+LIMIT: Final = 60  # pings; peers replace a silent node within seconds, so this delays only its own return
 _WRITE_S: Final = 5.0
 _DEBUGGERS: Final = {"bdb", "pydevd"}
 
@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class Watchdog:
-    """Watches the trio loop that it is entered in. ``stopping``: the daemon was told to end, so a stuck one is not restarted."""
+    """Watches the trio loop in which it is entered. While ``stopping``, a stuck daemon exits instead of restarting."""
 
     def __init__(self, stopping: Callable[[], bool], restart: Callable[[bool], Any] | None = None) -> None:
         self._stopping = stopping
@@ -56,7 +56,7 @@ class Watchdog:
                 return
 
     def look(self, ask: Callable[[Callable[[], None]], None]) -> None:
-        """Ask once more; restart the daemon after `LIMIT` questions without an answer."""
+        """Ping the loop; restart the daemon after `LIMIT` unanswered pings."""
         if self._unanswered >= LIMIT and not _DEBUGGERS & sys.modules.keys():
             self._restart(not self._stopping())
         self._unanswered += 1
@@ -67,13 +67,13 @@ class Watchdog:
 
 
 def _restart(again: bool) -> NoReturn:
-    """Log where every thread stands, then replace this process, or only end it."""
+    """Log every thread's stack, then re-exec (``again``) or exit."""
     try:
         writing = threading.Thread(target=_log_stacks, args=(again,), daemon=True)
         writing.start()
-        writing.join(_WRITE_S)  # the output may be what the loop waits for
+        writing.join(_WRITE_S)  # the loop may be blocked on this output
         if again:
-            # The shell waits for the workers, which end with their socket: until then their memory is missing.
+            # The shell waits for the workers to free their memory. They exit when their socket closes.
             os.execvp("sh", ["sh", "-c", 'sleep 2; exec "$@"', "sh", sys.executable, *sys.orig_argv[1:]])  # noqa: S606, S607
     finally:
         os._exit(1)
