@@ -1,10 +1,11 @@
-"""Fetches a model, or the part of it that some layers need, from the neighbours that have it.
+"""Peer-to-peer download of a model, or of the part that some layers need.
 
-Owns whom to ask and what to do with answers: `meet` brings a model's small files (manifest, config, tokenizer, qspec), which
-is all that an entry needs; `fetch` brings the tensors of a range, from several neighbours at once. Every tensor is proven by its
-SHA-256 in the manifest, the manifest by the digest that was asked for; only the qspec is taken at a neighbour's word, as nothing
-can prove it. A neighbour that dies costs what it had not sent; one whose bytes are wrong is named and not asked again before its
-daemon was started anew (its disk may be another by then). What came stays on the disk and is not fetched twice.
+`meet` fetches the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a range's
+tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the requested
+digest. Only the qspec is trusted, as it cannot be verified.
+
+Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
+skipped until its daemon restarts (its disk may have been replaced).
 
 Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError, LinkLost.
 """
@@ -45,7 +46,7 @@ Progress = Callable[[float], None]
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A neighbour's offer whose manifest is the right one."""
+    """A neighbour's offer with a verified manifest."""
 
     node: NodeId
     offer: ShareOffer
@@ -53,7 +54,7 @@ class _Found:
 
 
 class Fetcher:
-    """See the module. One fetch at a time; a second one waits."""
+    """Fetches models from neighbours, one fetch at a time."""
 
     def __init__(self, roster: Roster, log: EventLog, links: Links, store: ModelStore) -> None:
         self._roster, self._log, self._links, self._store = roster, log, links, store
@@ -62,7 +63,7 @@ class Fetcher:
         self.received_bytes = 0
 
     async def meet(self, digest: str) -> LocalModel:
-        """The model without any layers: enough to be an entry, to elect and to probe."""
+        """Fetch the model without any layers: enough to be an entry, to elect and to probe."""
         async with self._one_at_a_time:
             offers = await self._offers(digest)
             for _, offer in offers:
@@ -76,7 +77,7 @@ class Fetcher:
             return LocalModel.stored(stored)
 
     async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
-        """The model in the store with everything that ``layers`` need. ``progress`` hears 0..1."""
+        """Fetch everything that ``layers`` need into the store. ``progress`` receives 0..1."""
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest))
             shard, chosen = await self._begin(digest, found)
@@ -91,7 +92,7 @@ class Fetcher:
             return await self._install(shard, chosen, digest, layers)
 
     async def qspec(self, digest: str) -> None:
-        """Bring the qspec of a model that is in the store without one."""
+        """Fetch the qspec of a model that is in the store without one."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
@@ -108,10 +109,10 @@ class Fetcher:
                 return
         raise last
 
-    # --- who has it ---------------------------------------------------------------------------------------------------
+    # --- offers -------------------------------------------------------------------------------------------------------
 
     async def _offers(self, digest: str) -> list[tuple[NodeId, ShareOffer]]:
-        """What the nearest neighbours say they have. Raises ModelNotFound when none has anything."""
+        """Return the nearest neighbours' offers. Raises ModelNotFound if there are none."""
         trusted = [m for m in holders(self._roster.directory, digest) if self.barred.get(m.node_id) != m.advert.epoch]
         asked = trusted[: 2 * NEIGHBOURS]
         answers: dict[NodeId, ShareOffer] = {}
@@ -157,10 +158,10 @@ class Fetcher:
             raise ModelNotFound(f"no neighbour offers a sound manifest of model {digest}")
         return found
 
-    # --- what comes ---------------------------------------------------------------------------------------------------
+    # --- downloads ----------------------------------------------------------------------------------------------------
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
-        """The shard with its small files, from the first neighbour whose files are the manifest's."""
+        """The shard with its small files, from the first neighbour whose files match the manifest."""
         last: MeshdError = ModelNotFound(f"no neighbour gave the files of model {digest}")
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is not None:
@@ -176,13 +177,13 @@ class Fetcher:
                 self._bar(each.node, error.message)
                 last = error
             except LocalError:
-                raise  # this device's disk: no neighbour helps
+                raise  # local disk error: another neighbour cannot help
             except MeshdError as error:  # it is gone, busy or stalled: the next one may not be
                 last = error
         raise last
 
     async def _begin_with_own(self, stored: StoredModel, found: _Found) -> IncomingShard:
-        """The shard with the small files that are here already. Where they are not the manifest's any more, nobody lied."""
+        """Start the shard from the local small files. A mismatch with the manifest is then no neighbour's fault."""
         small = await trio.to_thread.run_sync(companions_of, stored)
         try:
             return await trio.to_thread.run_sync(
@@ -252,7 +253,7 @@ class Fetcher:
 
 
 def holders(directory: Directory, digest: str) -> list[Member]:
-    """Who may have the model's files, nearest first; those that run it before those that only enter it."""
+    """Return the peers that may have the model's files, nearest first. Peers with layers precede entry-only ones."""
     found = [
         member
         for member in directory.peers
@@ -289,7 +290,7 @@ def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
 
 
 def _names(shard: IncomingShard, held: tuple[LayerRange, ...]) -> set[str]:
-    """The tensors a neighbour has. A range beyond the model's end is nothing it could have."""
+    """Return the tensors a neighbour has. Ranges beyond the model's end are ignored."""
     layers = shard.manifest.spec.num_layers
     return {name for part in held if part.end <= layers for name in shard.names(part)}
 

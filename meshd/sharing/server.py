@@ -1,8 +1,8 @@
-"""Hands parts of this device's models to neighbours that ask.
+"""The share server: sends model files and tensors to neighbours.
 
-Owns how much of the device that may take: few streams at a time, one piece of each in memory, files read in threads. Gives out
-only what the store's manifest names; a name from the network is looked up and never used as a path. A model that is removed
-meanwhile ends its streams with an error. Errors reach the neighbour through its stream.
+Its load is bounded: few concurrent streams, one piece of each in memory, file reads in threads. It serves only what the store's
+manifest lists. A name from the network is looked up and never used as a path. Removing a model fails its open streams. Errors
+reach the neighbour through its stream.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from meshd.vocabulary import LayerRange, NodeId
 
 STREAMS: Final = 4
 MAX_WAITING: Final = 32
-STALLED_S: Final = 30.0  # a neighbour that reads nothing for so long is given up
+STALLED_S: Final = 30.0  # timeout for a neighbour that stops reading
 _KNOWN: Final = 4
 
 
@@ -46,7 +46,7 @@ class _Shelf:
 
 
 class ShareServer:
-    """Answers streams whose kind begins with ``models.``. ``served`` tells of the rehearsal model."""
+    """Answers streams whose kind begins with ``models.``. ``served`` supplies the rehearsal model."""
 
     def __init__(self, store: ModelStore, served: ServedModel) -> None:
         self._store = store
@@ -56,8 +56,8 @@ class ShareServer:
         self.sent_bytes = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
-        """One question. Raises what the caller should end the stream with."""
-        del peer  # whoever has a link is a member, and every member may have what this node has
+        """Serve one request. Raises the error to end the stream with."""
+        del peer  # any linked peer is a member, and members may fetch everything
         if self._places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many neighbours fetch from this node")
         async with self._places:
@@ -77,7 +77,7 @@ class ShareServer:
         if served is not None and served.rehearsal is not None and served.spec.digest == digest:
             model = served.rehearsal
             return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
-        self._shelves.pop(digest, None)  # a transfer begins: what is on the disk now counts
+        self._shelves.pop(digest, None)  # a transfer begins: re-read the disk
         shelf = await self._shelf(digest)
         if format_of(shelf.model.spec) > newest:
             raise ModelNotFound(f"this node has no model {digest} that your version can read")

@@ -1,12 +1,15 @@
-"""One transfer of tensors from several neighbours: who brings what, and what happens when one dies or lies.
+"""Parallel, resumable transfer of tensors from several neighbours, with work stealing.
 
-Owns the table of tensors still to come. Each neighbour is given a batch at a time; what it did not bring goes back into
-the table, with the bytes that came counted, and another neighbour goes on from there. So it does when one is slow, not gone: who
-has nothing left to bring takes over from whoever is at less than half of its own pace. A tensor that came wholly from one
-neighbour and is damaged makes that neighbour a liar; one pieced together from several accuses nobody and is fetched again
-from its start. Bytes are written in threads, one write at a time. Bounded: one batch per neighbour, pieces of 256 KiB.
+Each neighbour gets one batch at a time from the table of missing tensors.
 
-Errors: StoreFull and StateError end the transfer; LinkLost when nobody is left who could bring the rest.
+1. If a neighbour fails, its batch returns to the table. Another resumes after the bytes received.
+2. An idle neighbour takes over from one running at less than half its rate.
+3. A damaged tensor from a single neighbour marks that neighbour as a liar.
+4. A damaged tensor from several neighbours blames none, and is fetched again from the start.
+
+Writes run in threads, one at a time, in pieces of 256 KiB.
+
+Errors: StoreFull and StateError end the transfer; LinkLost if no remaining neighbour can supply the rest.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from meshd.vocabulary import MB, NodeId
 BATCH_BYTES: Final = 16 * MB
 STALLED_S: Final = 10.0
 TRIES: Final = 3  # failures of one neighbour before the transfer goes on without it
-IDLE_S: Final = 5.0  # with nothing to bring, before a slower neighbour is relieved
+IDLE_S: Final = 5.0  # idle time before taking over from a slower neighbour
 _PAUSE_S: Final = 0.5
 
 
@@ -47,13 +50,13 @@ class PeerSource:
 
 @dataclass(slots=True)
 class _Item:
-    """A tensor that is not here yet. ``origins``: who brought its bytes so far ("" for an earlier transfer)."""
+    """A missing tensor. ``origins``: the nodes that sent its bytes so far ("" for an earlier transfer)."""
 
     name: str
     size_bytes: int
     have_bytes: int
     origins: set[str]
-    taken: bool = False  # a neighbour is bringing it
+    taken: bool = False  # assigned to a neighbour
 
     @property
     def here(self) -> bool:
@@ -62,7 +65,7 @@ class _Item:
 
 @dataclass(slots=True)
 class _Batch:
-    """What a neighbour is bringing, since when, and how much of it came. Cancelling ``scope`` relieves it."""
+    """One neighbour's current batch and its progress. Cancelling ``scope`` releases the batch."""
 
     items: list[_Item]
     began: float
@@ -75,7 +78,7 @@ class _Batch:
 
 
 class Transfer:
-    """Run it once. ``base`` is the digest whose files are fetched; ``on_liar`` hears who sent wrong bytes."""
+    """A single-use transfer of the files of digest ``base``. ``on_liar`` is called for a node that sent wrong bytes."""
 
     def __init__(
         self,
@@ -102,7 +105,7 @@ class Transfer:
         self.received_bytes = 0
 
     async def run(self, sources: Sequence[PeerSource]) -> None:
-        """Until everything is here. Raises StoreFull, StateError, LinkLost."""
+        """Fetch all wanted tensors. Raises StoreFull, StateError, LinkLost."""
         fatal: list[MeshdError] = []
 
         async def work(source: PeerSource) -> None:
@@ -129,7 +132,7 @@ class Transfer:
         while not all(item.here for item in self._items if item.name in source.names):
             changed = self._changed
             batch = self._take(source)
-            if not batch:  # others bring the rest, and may fail to
+            if not batch:  # the rest is assigned to others, which may fail
                 with trio.move_on_after(IDLE_S) as idle:
                     await changed.wait()
                 if idle.cancelled_caught:
@@ -155,11 +158,11 @@ class Transfer:
                 self._put_back(batch)
             if failures >= TRIES:
                 return
-            # Who was relieved lets the other one take what it has put back.
+            # After losing a batch, pause so that the faster neighbour can take it.
             await trio.sleep(_PAUSE_S * (failures + running.scope.cancelled_caught))
 
     def _relieve(self, source: PeerSource) -> None:
-        """Have the slowest neighbour that is at less than half of this one's pace put back what this one has, too."""
+        """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
         now, own = trio.current_time(), self._paces.get(source.node, math.inf)
         slower = [
             batch
@@ -213,7 +216,7 @@ class Transfer:
             stream.cancel()
 
     async def _write(self, source: PeerSource, item: _Item, at: int, data: bytes) -> None:
-        """Keep a piece. Raises ModelRefused if that proves ``source`` wrong."""
+        """Write a piece. Raises ModelRefused if it proves that ``source`` sent wrong bytes."""
         if at != item.have_bytes:
             raise BadFrame(f"bytes of {item.name!r} came from {at}, {item.have_bytes} was next")
         item.origins.add(source.node)
