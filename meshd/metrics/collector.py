@@ -1,6 +1,6 @@
-"""What the parts know anyway, read when somebody asks: the room, this node, its engine, gossip's and the chain's counters.
+"""The Prometheus collector: reads room, node, engine, gossip and chain state at scrape time.
 
-Nothing is kept: a scrape costs one walk over what the parts show, and a node that nobody scrapes spends nothing.
+It keeps no state. A scrape costs one pass over the components, and an unscraped node pays nothing.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ class RoomCollector(Collector):
         self._this, self._app, self._udp = node, app, gossip
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing in advance: the registry would otherwise collect at registration, before the parts are there."""
+        """Return nothing. Otherwise the registry would collect at registration, before the components exist."""
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        """Everything, as of now."""
+        """Yield all current metrics."""
         yield from self._node()
         yield from self._engine()
         yield from self._room()

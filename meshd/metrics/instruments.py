@@ -1,7 +1,7 @@
-"""The counters and histograms that are written to as things happen, and the registry they hang on.
+"""Event-driven Prometheus counters and histograms, and their registry.
 
-Buckets are chosen for what the quantity can be: a hop on the same host takes a tenth of a millisecond, a prefill on an old
-laptop seconds; a stall at failover lies between the 0.1 s of a reset and the seconds of a silent device.
+Buckets cover each quantity's range: a hop on the same host takes a tenth of a millisecond, a prefill on an old laptop seconds; a
+stall at failover lies between the 0.1 s of a reset and the seconds of a silent device.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _BATCH: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 
 
 class Instruments:
-    """One node's. ``registry`` is what ``/metrics`` prints."""
+    """One node's metrics. ``/metrics`` prints ``registry``."""
 
     def __init__(self) -> None:
-        # "_created" series double every counter and say nothing that a restart of the process does not.
+        # "_created" series double every counter and only show process restarts.
         disable_created_metrics()  # type: ignore[no-untyped-call]  # it has no annotations
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
@@ -78,7 +78,7 @@ class Instruments:
         self.layer_tokens = Counter(
             "meshd_layer_tokens", "Work done by this node's engine: layers x tokens.", ["phase"], registry=r
         )
-        # Asked for once: shown as 0 from the start, so that a rate has a beginning, and a step need not look them up.
+        # Resolve the labels once: the series start at 0, which rates need, and steps skip the lookup.
         self.prefill, self.decode = (self.layer_tokens.labels(phase) for phase in ("prefill", "decode"))
         self.hop_compute_s = Histogram(
             "meshd_hop_compute_seconds", "One step of this node's engine.", buckets=_SHORT_S, registry=r
