@@ -1,6 +1,6 @@
-"""The daemon: makes the services, runs them in one trio program, and stops them in order. It decides nothing.
+"""The daemon's composition root: builds the services, runs them in one trio program and stops them in order.
 
-Services take the roster (who is in the room), the event log and the links. They learn of each other through signals.
+It holds no policy. Services take the roster, the event log and the links. They observe each other through signals.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 
 
 def start(argv: Sequence[str]) -> int:
-    """``meshd start``: run until told to stop; the exit status."""
+    """``meshd start``: run until stopped and return the exit status."""
     config = load(argv)
     told = logging.StreamHandler(sys.stderr)
     told.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
@@ -76,7 +76,7 @@ def start(argv: Sequence[str]) -> int:
 
 
 def _only_error(group: BaseExceptionGroup[BaseException]) -> MeshdError | None:
-    """The error of ours that ended the daemon, if nothing else did."""
+    """Return the MeshdError that ended the daemon; None if the group holds other errors."""
     ours, rest = group.split(MeshdError)
     if ours is None or rest is not None:
         return None
@@ -87,11 +87,11 @@ def _only_error(group: BaseExceptionGroup[BaseException]) -> MeshdError | None:
 
 
 async def _run(config: Config, former: NodeId | None) -> NodeId | None:
-    """One run. Returns the identity that it gave up to another device, None when it was told to stop."""
+    """Run the daemon once. Return the identity it gave up to a clone, or None after a stop signal."""
     with StateFolder(config.state) as folder, Notifier() as notifier, Watchdog(stopping=lambda: notifier.stopping):
         identity = node_key.begin_run(folder)
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
-        BlockList(config.state / BLOCKED).read()  # raises for a damaged one: at a start nobody would be barred
+        BlockList(config.state / BLOCKED).read()  # raises if damaged: the node would start with no peer blocked
         async with bound(config) as sockets, trio.open_nursery() as nursery:
             daemon = Daemon(config, identity, ring, sockets, nursery, former=former)
             await daemon.run(notifier)
@@ -103,7 +103,7 @@ async def _run(config: Config, former: NodeId | None) -> NodeId | None:
 
 
 class Daemon:
-    """One node. Every attribute is a part; every method connects parts. ``nursery`` holds all tasks."""
+    """One node: holds the services and wires them together. ``nursery`` owns all tasks."""
 
     def __init__(
         self,
@@ -116,7 +116,7 @@ class Daemon:
         former: NodeId | None = None,
     ) -> None:
         self.config, self.nursery = config, nursery
-        self.stopping = False  # a signal has come
+        self.stopping = False  # a stop signal arrived
         self.store, served = ModelStore.under(config.state), ServedModel()
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
@@ -166,7 +166,7 @@ class Daemon:
         self.chain.steps.subscribe(instruments.step)
         instruments.registry.register(RoomCollector(self.node, self.app, self.network.gossip))
 
-        # A stream that a peer opens goes to the row of its first message's kind, up to the first dot.
+        # Inbound streams are dispatched on the kind of their first message, up to the first dot.
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
             "election": self.serving.serve,
@@ -192,13 +192,13 @@ class Daemon:
         nursery.start_soon(self.serving.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)
         nursery.start_soon(notifier.run, self.node.summary)
-        notifier.send(READY=1)  # it answers; that layers are served is told by /readyz
-        # Code and tables are for good. Set aside, they are walked no more, so a full collection takes 5 ms and may come five
-        # times as often: else the cycles that requests and lost links leave grow to 2 MB in the minutes between two (measured).
+        notifier.send(READY=1)  # HTTP is up; /readyz reports whether layers are served
+        # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.
+        # Otherwise cycles from requests and lost links grow to 2 MB in the minutes between collections (measured).
         gc.collect()
         gc.freeze()
         gc.set_threshold(700, 10, 2)
-        # One receiver for both: between two the second signal would find nobody and end the process in mid-goodbye.
+        # One receiver handles both signals. In a gap between two receivers, the second would kill the process mid-shutdown.
         with _stop_signals() as signalled:
 
             async def told() -> None:
@@ -210,14 +210,14 @@ class Daemon:
             await self._leave(told)
 
     async def _sweep(self) -> None:
-        """Tidy the store before anybody looks for a model there. A node serves without that, too."""
+        """Clean up the store before any model lookup. A failure is not fatal."""
         try:
             await trio.to_thread.run_sync(self.store.sweep)
         except MeshdError as error:
             self.log.emit("store", level="warning", text=f"left as it is: {error.message}")
 
     async def _leave(self, signalled: Signalled) -> None:
-        """Drain and say goodbye; a second signal cuts it short."""
+        """Graceful shutdown: drain, then leave. A second signal cuts it short."""
         async with trio.open_nursery() as nursery:
 
             async def second_signal() -> None:
@@ -232,7 +232,7 @@ class Daemon:
             else:
                 self.log.emit("leaving")
             await self.node.drain()
-            # Whoever comes now finds another entry sooner than this one would pass him on.
+            # A new client finds another entry faster than this node could forward it.
             self.server.shutdown(DRAIN_S)
             with trio.move_on_after(DRAIN_S):
                 while self.app.in_flight or self.chain.running:
@@ -242,7 +242,7 @@ class Daemon:
             nursery.cancel_scope.cancel()
 
     async def _serve_streams(self) -> None:
-        """Hand each stream that a peer opens to its owner."""
+        """Dispatch each inbound stream to its handler."""
         async for peer, message, stream in self.network.links.inbound():
             self.nursery.start_soon(self._serve_stream, peer, message, stream)
 
@@ -260,7 +260,7 @@ class Daemon:
 
 
 async def _first_of(*waits: Callable[[], Awaitable[None]]) -> None:
-    """Wait until one of them has ended."""
+    """Wait until the first of ``waits`` returns."""
     async with trio.open_nursery() as nursery:
 
         async def end_after(wait: Callable[[], Awaitable[None]]) -> None:
@@ -273,7 +273,7 @@ async def _first_of(*waits: Callable[[], Awaitable[None]]) -> None:
 
 @contextlib.contextmanager
 def _stop_signals() -> Iterator[Signalled]:
-    """Gives what waits for the next signal that tells the process to stop."""
+    """Yield a function that waits for the next SIGTERM or SIGINT."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
 
         async def signalled() -> None:

@@ -1,7 +1,7 @@
-"""What this process may use of its device, and how the device is: memory, cores, load, battery, temperature.
+"""Device resources and sensors: memory, cores, load, battery, temperature.
 
 A process may get less than its machine has: cgroups limit it (systemd's MemoryMax and CPUQuota, containers), and so does a CPU
-affinity. `memory` and `cores` are the only readers of the two; the election, ``/status``, the jam rule and the engine use them.
+affinity. `memory` and `cores` are the only readers of the two; the election, ``/status``, jam detection and the engine use them.
 
 Linux and Android are read from /proc and /sys, below ``root``. Other systems are read by psutil, which Android cannot install.
 """
@@ -68,7 +68,7 @@ def memory(root: Path = _ROOT) -> Memory:
 
 
 def cores(root: Path = _ROOT, cpus: Collection[int] | None = None) -> int:
-    """Physical cores that this process can keep busy: those of its affinity (``cpus``, default: read), less by a CPU quota."""
+    """Physical cores that this process can keep busy: its affinity (``cpus``, default: read), capped by a CPU quota."""
     if not _HAS_PROC:
         return psutil.cpu_count(logical=False) or os.cpu_count() or 1
     if cpus is None:
@@ -79,7 +79,7 @@ def cores(root: Path = _ROOT, cpus: Collection[int] | None = None) -> int:
 
 
 def load1(root: Path = _ROOT) -> float:
-    """Processes that ran or waited in the last minute, on the whole machine; 0 on a system that hides it, as some phones."""
+    """The machine's one-minute load average; 0 where the system hides it, as some phones do."""
     if not _HAS_PROC:
         return psutil.getloadavg()[0]
     first, *_ = [*_read(root / "proc/loadavg").split(), "0"]
@@ -110,7 +110,7 @@ def battery(root: Path = _ROOT) -> tuple[int | None, bool | None]:
 
 
 def temperature(root: Path = _ROOT) -> float | None:
-    """The processor's, in degrees Celsius; None where no sensor shows it."""
+    """CPU temperature in degrees Celsius; None without a sensor."""
     sensors: dict[str, list[float]] = {}
     chips = [(chip / "name", chip.glob("temp*_input")) for chip in _folders(root / "sys/class/hwmon")]
     zones = [(zone / "type", iter([zone / "temp"])) for zone in _folders(root / "sys/class/thermal")]
@@ -125,8 +125,10 @@ def temperature(root: Path = _ROOT) -> float | None:
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """The folders of this process's groups, v2 and v1, each with all that are above it: every one sets limits. A container may
-    see its own group as the root, and none of the path that the kernel names."""
+    """Yield this process's cgroup directories (v2 and v1) and their ancestors, since each can set limits.
+
+    A container may see its own cgroup as the root, without the path that the kernel reports.
+    """
     mounts = {"": root / "sys/fs/cgroup", controller: root / "sys/fs/cgroup" / controller}
     yield from mounts.values()
     for line in _read(root / "proc/self/cgroup").splitlines():
@@ -147,7 +149,7 @@ def _memory_limits(group: Path) -> Iterator[tuple[int, int]]:
     stat = _pairs(_read(group / "memory.stat"))
     cached = [stat.get(f"total_{name}", stat.get(name, 0)) for name in ("inactive_file", "active_file")]
     for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-        for limit in _numbers(_read(group / name)):  # none where it says "max"
+        for limit in _numbers(_read(group / name)):  # empty for "max"
             yield limit, used[0] - sum(cached)
 
 
@@ -165,8 +167,10 @@ def _cpu_quota(group: Path) -> Iterator[float]:
 
 
 def _read(file: Path) -> str:
-    """The text, "" for a file that is absent, hidden or broken. Raises OSError when this process is out of descriptors or memory:
-    then nothing is known of the file."""
+    """Return the file's text, or "" if it is absent, hidden or broken.
+
+    Raises OSError when the process is out of descriptors or memory, since the file's state is then unknown.
+    """
     try:
         return file.read_text(encoding="ascii", errors="replace").strip()
     except OSError as error:
@@ -185,7 +189,7 @@ def _folders(parent: Path) -> list[Path]:
 
 
 def _numbers(text: str) -> list[int]:
-    """The number that a text is; [] for anything else."""
+    """Parse an integer into a one-item list; [] if invalid."""
     try:
         return [int(text)]
     except ValueError:

@@ -1,9 +1,8 @@
-"""The seam: one immutable joint view of members and admission verdicts.
+"""The directory, an immutable snapshot of members and admission verdicts, and the roster that builds it.
 
-Gossip knows who lives, admission knows who is proven, links know who answers; everybody else reads this. Only the daemon
-builds it (`Directory.replace`) and hands each new value to whoever cares, so no reader ever sees half an update.
-
-``version`` changes when a route could change (join, leave, state, range, admission), not when health does.
+It combines liveness from gossip, verdicts from admission and reachability from links. Only `Roster` builds it. Each snapshot is
+published whole, so readers never see a partial update. ``version`` changes when a route could change (join, leave, state, range,
+admission), but not with health.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class Member:
     one_way: bool = False
     incompatible: str | None = None
     claim_ratio: float | None = None  # measured speed / claimed speed
-    via: str = ""  # how it was first heard of: a discovery channel, join, hello, gossip, remembered
+    via: str = ""  # how it was discovered: a discovery channel, join, hello, gossip, remembered
     source: Endpoint | None = None  # the address its packets come from
 
     @property
@@ -49,26 +48,28 @@ class Member:
         )
 
     def proven(self, *, judged: bool) -> bool:
-        """Whether its layers may be relied on. ``judged``: this node proves shards of that model; of another it cannot, so there
-        only a refusal counts."""
+        """Whether the member's layers can be relied on.
+
+        ``judged``: this node can probe that model. For other models only a refusal counts.
+        """
         return self.admitted is True or (self.admitted is None and not judged)
 
     @property
     def last_resort(self) -> bool:
-        """Used only when nobody better holds the layers."""
+        """Used only when no better node holds the layers."""
         return self.state is NodeStatus.SUSPECT or self.health.jammed
 
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """Everybody known, this node included. Immutable; compare ``version`` to see whether routes may have changed."""
+    """All known members, this node included. Immutable; compare ``version`` to see whether routes may have changed."""
 
     self_id: NodeId
     members: Mapping[NodeId, Member] = field(default_factory=lambda: MappingProxyType({}))
     version: int = 0
 
     def replace(self, members: Iterable[Member]) -> Directory:
-        """The next directory. The version moves only if something that routing depends on did."""
+        """Return the next directory. The version changes only if a routing input did."""
         table = MappingProxyType({member.node_id: member for member in members})
         changed = {key: _routing_facts(m) for key, m in table.items()} != {
             key: _routing_facts(m) for key, m in self.members.items()
@@ -85,7 +86,7 @@ class Directory:
 
     @property
     def peers(self) -> list[Member]:
-        """Everybody else, in a stable order."""
+        """All other members, in a stable order."""
         return [m for key, m in sorted(self.members.items()) if key != self.self_id]
 
     def replicas(self, layers: LayerRange, digest: str) -> list[Member]:
@@ -141,11 +142,8 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
 
 
 # --- building the directory -------------------------------------------------------------------------------------------
-# Who is in the room: gossip's members joined with admission's verdicts and with this node itself.
-#
-# Owns the one `Directory` value that everybody else reads. Pure: it is told, and it builds. Whether a node lives is gossip's
-# word alone; `--next` replicas and what links see reach it through gossip too (as candidates, and as evidence), so there is one
-# opinion of every node and not two.
+# Pure. Gossip alone decides liveness. `--next` replicas (as candidates) and link events (as evidence) go through gossip too, so
+# each node has a single state.
 
 Verdict = tuple[bool | None, str]
 
@@ -156,8 +154,11 @@ def _no_verdict(_: Advert) -> Verdict:
 
 @dataclass(slots=True)
 class Roster:
-    """Collects facts; `build` makes the next directory of them. ``verdict`` says whether an advert's shard is proven. Who is
-    ``barred`` lives as gossip says, but no link to it can be made: whatever it proved, nothing may be built on it here."""
+    """Builds the directory from gossip's members, admission's verdicts and this node's advert.
+
+    ``verdict`` returns whether an advert's shard is proven. A ``barred`` node keeps its gossip state but is never admitted,
+    because no link to it can be made.
+    """
 
     self_id: NodeId
     verdict: Callable[[Advert], Verdict] = _no_verdict
@@ -193,29 +194,29 @@ class Roster:
         )
 
     def set_peers(self, members: Iterable[Member]) -> None:
-        """Everybody gossip knows; this node is left out, it knows itself better."""
+        """Set the peers from gossip's members. This node is skipped: `set_self` is authoritative."""
         self._peers = [member for member in members if member.node_id != self.self_id]
         present = {member.node_id for member in self._peers}
         self._claim_ratio = {node: known for node, known in self._claim_ratio.items() if node in present}
 
     def set_claim_ratio(self, advert: Advert, ratio: float | None) -> None:
-        """Measured over claimed speed of the engine that this advert is of, once there is enough to say. It says nothing of the
-        node's next engine, nor of its next run."""
+        """Record measured / claimed speed of the advert's engine, once there are enough samples. The ratio expires when the
+        engine or the node restarts."""
         if ratio is None:
             self._claim_ratio.pop(advert.node_id, None)
         else:
             self._claim_ratio[advert.node_id] = (advert.epoch, advert.offer.generation), ratio
 
     def addresses(self, node: NodeId) -> list[Endpoint]:
-        """Where a node may be reached: where its packets come from, then what it says itself."""
+        """Return a node's addresses: its packets' source first, then the advertised ones."""
         member = self.directory.get(node)
         if member is None:
             return []
         return list(dict.fromkeys([*([member.source] if member.source else []), *member.advert.addresses]))
 
     def build(self) -> Directory:
-        """The directory as of all that was told. Its version moves only if a route could change."""
-        barred = self.barred()  # once: the answer may be a look at the disk
+        """Build the current directory. Its version changes only if a route could."""
+        barred = self.barred()  # call once: it may read the disk
         members = [self._judged(member, barred) for member in self._peers]
         if self._me is not None:
             members.append(self._me)

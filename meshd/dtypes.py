@@ -1,6 +1,6 @@
-"""The table of dtypes: what follows from how a model's weights are held. A new dtype is one row.
+"""The dtype table: engine, wire format, KV size and probe tolerance. A new dtype is one row.
 
-A model's dtype is part of its identity and stands in adverts. Pure.
+A model's dtype is part of its identity and appears in adverts. Pure.
 """
 
 from __future__ import annotations
@@ -10,14 +10,16 @@ from dataclasses import dataclass
 from typing import Final
 
 CHUNK_ROWS: Final = 128
-"""A prompt passes from stage to stage in chunks of so many rows. With torch the first token comes soonest at 128 to 256."""
+"""Chunked prefill: rows per chunk between stages. With torch, time to first token is lowest at 128 to 256."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dtype:
-    """``engine`` computes it (`inference/engines.py`). ``wire`` is the dtype of rows between stages. ``kv_bytes`` is what a
-    key's or value's number takes. ``tolerance`` is how far honest rows may be from those of float32, as a share
-    (`admission/qspec.py` has the measurements)."""
+    """One dtype, computed by ``engine`` (`inference/engines.py`).
+
+    ``wire`` is the dtype of rows between stages. ``kv_bytes`` is the size of one KV cache element. ``tolerance`` is the allowed
+    relative error against float32 (measurements in `admission/qspec.py`).
+    """
 
     engine: str
     wire: str
@@ -35,7 +37,7 @@ TORCH: Final[Mapping[str, Dtype]] = {
     "fp32": Dtype("torch", "fp32", 4, 0.01),
     "int8": Dtype("torch", "bf16", 2, 0.08),
 }
-"""What a safetensors checkpoint can be computed in, whatever its own dtype is."""
+"""Compute dtypes for a safetensors checkpoint, whatever its stored dtype."""
 
 GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
     (
@@ -60,7 +62,7 @@ GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
     # Keys and values take two bytes, with a third more room for forgotten ones. A chunk is one pass of the engine.
     Dtype("llama", "fp32", 4 / 3 * 2, 0.08, chunk_rows=64),
 )
-"""Types of tensors in GGUF files, as these spell them. A model's dtype is that of most of its bytes."""
+"""GGUF tensor types, in GGUF's spelling. A model's dtype is that of most of its bytes."""
 
 DTYPES: Final[Mapping[str, Dtype]] = {**TORCH, **GGUF, "hash": Dtype("hash", "hash", 1, 0.0)}
 """Every dtype. Rows of the rehearsal model (``hash``) are digests: equal or wrong."""
@@ -72,7 +74,7 @@ def file_format(dtype: str) -> str | None:
 
 
 def wire_dtype(dtype: str) -> str:
-    """What rows travel as between stages of this dtype; itself where the table does not have it."""
+    """Return the dtype of rows between stages. An unknown dtype maps to itself."""
     return DTYPES[dtype].wire if dtype in DTYPES else dtype
 
 

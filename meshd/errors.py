@@ -1,7 +1,7 @@
-"""The error tree. Each leaf says whose fault it is and which HTTP status it becomes.
+"""The error tree. Each leaf identifies the side at fault and its HTTP status.
 
-Raise the leaf with a message that names the offending thing and, where there is one, what to do about it. Errors travel
-between nodes as (code, message), see `from_wire`: a peer's failure is raised here as the same class.
+Raise the leaf with a message that names the offending thing and, where there is one, what to do about it. Errors travel between
+nodes as (code, message): a peer's failure is raised here as the same class.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class MeshdError(Exception):
 
 
 class CallerError(MeshdError):
-    """The request cannot be right, whoever receives it."""
+    """The request is invalid on any node."""
 
     code = "invalid_request"
     status = 400
@@ -52,7 +52,7 @@ class ContextLengthExceeded(CallerError):
 
 
 class BadTensor(CallerError):
-    """A body of the tensor wire that is not what its header says."""
+    """A tensor body that does not match its header."""
 
     code = "bad_tensor"
 
@@ -110,13 +110,13 @@ class Conflict(CallerError):
 
 
 class BadRoute(Conflict):
-    """A pinned route that cannot be walked."""
+    """A pinned route that cannot be used."""
 
     code = "bad_route"
 
 
 class ModelChanged(Conflict):
-    """A resume against another digest than the stream began with."""
+    """A resume whose model digest differs from the original stream's."""
 
     code = "model_changed"
 
@@ -145,7 +145,7 @@ class PayloadTooLarge(CallerError):
 
 
 class Busy(MeshdError):
-    """Every place is taken; try again in ``retry_after_s``."""
+    """Backpressure: all slots are taken. Retry in ``retry_after_s``."""
 
     code = "busy"
     status = 429
@@ -200,7 +200,7 @@ class NotReady(MeshdError):
 
 
 class NoOtherEntry(NotReady):
-    """Nobody else of the room can take requests for the model now either."""
+    """No other node can take requests for the model now either."""
 
 
 class DeadlineExceeded(MeshdError):
@@ -215,7 +215,7 @@ class DeadlineExceeded(MeshdError):
 
 
 class PeerError(MeshdError):
-    """Something another node or the engine worker did."""
+    """A failure of another node or of the engine worker."""
 
     code = "peer_error"
     status = 502
@@ -240,13 +240,13 @@ class LinkLost(PeerError):
 
 
 class StreamCancelled(PeerError):
-    """The peer no longer reads a stream: whatever is computed for it may stop at once."""
+    """The peer stopped reading a stream, so work for it can stop at once."""
 
     code = "stream_cancelled"
 
 
 class WrongPeer(PeerError):
-    """The other end proved to be somebody else, or is barred."""
+    """The peer has an unexpected identity, or is blocked."""
 
     code = "wrong_peer"
 
@@ -262,7 +262,7 @@ class NeedRows(PeerError):
 
 
 class EngineFailed(PeerError):
-    """The engine worker crashed or refused; its words are in the message."""
+    """The engine worker crashed or refused; the message quotes its error."""
 
     code = "engine_failed"
 
@@ -271,13 +271,13 @@ class EngineFailed(PeerError):
 
 
 class LocalError(MeshdError):
-    """Something on this device: the CLI prints the message and exits 1."""
+    """A failure on this device: the CLI prints the message and exits 1."""
 
     code = "local_error"
 
 
 class UsageError(LocalError):
-    """A flag, key or value that cannot be: the CLI exits 2."""
+    """An invalid flag, key or value: the CLI exits 2."""
 
     code = "usage_error"
 
@@ -301,6 +301,6 @@ class StoreFull(LocalError):
 
 
 class DoesNotFit(LocalError):
-    """A range above this node's memory; says by how many MB."""
+    """A range exceeds this node's memory; the message gives the excess in MB."""
 
     code = "does_not_fit"

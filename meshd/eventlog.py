@@ -1,10 +1,10 @@
-"""The event log: one line per decision, on stdout, to subscribers (SSE, tests) and in a short memory of the latest.
+"""The structured event log: one line per decision, sent to stdout, subscribers (SSE, tests) and a ring buffer.
 
-Owns the form of an event: ``ev`` (what), ``node`` and ``name`` (whom it is about; this node where nothing else is said), ``t``
-(wall clock, for people only; nothing in meshd compares it), and plain fields. Never prompts, answers or residuals.
+An event has ``ev`` (its kind), ``node`` and ``name`` (its subject, by default this node), ``t`` (wall clock, for display) and
+plain fields. It never contains prompts, answers or residuals.
 
-Serving matters more than telling: a line that the output does not take now (a full disk, a terminal that was stopped, a pipe that
-nobody reads) is lost, and how many were is said once it takes lines again.
+Logging never blocks serving. A line is dropped if the output cannot take it (full disk, stopped terminal, unread pipe). The
+number of dropped lines is logged when the output recovers.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ Subscriber = Callable[[Event], None]
 
 
 class EventLog:
-    """Writes events and hands them on. A subscriber must not block and must not raise. ``label``: what the room calls this node,
-    which is more than its name where another has the same."""
+    """Writes events and publishes them to subscribers, which must not block or raise.
+
+    ``label`` returns this node's display name, with a suffix if another node shares the name.
+    """
 
     def __init__(
         self,
@@ -58,8 +60,10 @@ class EventLog:
     def emit(
         self, ev: str, *, level: str = "info", node: NodeId | None = None, name: str | None = None, **fields: Any
     ) -> None:
-        """One event. ``fields`` are JSON plain. The level decides what is written; subscribers get everything but debug, so
-        that a quiet log blinds neither the dashboard nor the metrics."""
+        """Log one event. ``fields`` are plain JSON values.
+
+        Subscribers get everything but debug at any log level, so a quiet log affects neither dashboard nor metrics.
+        """
         event: dict[str, Any] = {
             "ev": ev,
             "node": node or self._node_id,
@@ -80,11 +84,11 @@ class EventLog:
 
     @property
     def recent(self) -> list[Event]:
-        """The latest of each level, in order: what every answer logs drives out no warning."""
+        """The latest events in order. They are kept per level, so routine events cannot evict warnings."""
         return [event for _, event in sorted(chain(*self._latest.values()), key=itemgetter(0))]
 
     def subscribe(self, subscriber: Subscriber) -> Callable[[], None]:
-        """Be handed every event from now on; call what is returned to stop."""
+        """Subscribe to future events; return a function that unsubscribes."""
         token = object()
         self._subscribers[token] = subscriber
 
@@ -106,12 +110,12 @@ class EventLog:
             self._lost_lines = 0
         except OSError as error:
             self._lost_lines += 1
-            self._mute = error.errno == errno.EPIPE  # who read it is gone for good; a disk may have room again
+            self._mute = error.errno == errno.EPIPE  # a broken pipe is permanent; a full disk may recover
         except ValueError:  # a closed file
             self._mute = True
 
     def _with_loss(self, event: Event) -> str:
-        """The line before this event's, where lines were lost since the last one that was written."""
+        """Return a line that reports the lines dropped since the last write, if any."""
         if not self._lost_lines:
             return ""
         lost = {"ev": "lost", "node": self._node_id, "name": self.label(), "t": event["t"], "level": "warning"}
@@ -122,7 +126,7 @@ class EventLog:
 
 
 def takes(stream: TextIO) -> bool:
-    """Whether a line (up to the 4 KiB of a pipe's page) can be written without waiting. What cannot be asked is believed to."""
+    """Whether a line (up to a 4 KiB pipe page) can be written without blocking. True if the stream cannot be polled."""
     try:
         asked = select.poll()
         asked.register(stream.fileno(), select.POLLOUT)
@@ -132,7 +136,7 @@ def takes(stream: TextIO) -> bool:
 
 
 def _spelt_for(stream: TextIO, text: str) -> str:
-    """``text`` with what the stream cannot spell escaped. Refused, it would look like a closed file. JSON is ASCII anyway."""
+    """Escape what the stream cannot encode: an encoding error would look like a closed file. JSON is ASCII anyway."""
     encoding = stream.encoding or "utf-8"
     return text.encode(encoding, "backslashreplace").decode(encoding)
 

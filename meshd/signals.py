@@ -1,4 +1,4 @@
-"""Signals: the observer pattern, for parts that must not know who listens to them."""
+"""Signals: the observer pattern, for parts that must not know their subscribers."""
 
 from __future__ import annotations
 

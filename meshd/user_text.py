@@ -1,7 +1,7 @@
-"""Text that people edit and type: settings, lists, keys. Every such file is read here, whatever editor or system saved it.
+"""Lenient parsing of user-edited text: settings, lists, keys. Every such file is read here, whatever editor or system saved it.
 
 Files may be UTF-8 or UTF-16, with or without a byte-order mark, with any line ends. TOML may lack its quotes, and keys may be
-spelled as flags. What is not certain raises Unreadable, whose message names the line, the cause and the cure.
+spelled as flags. Ambiguous input raises Unreadable, whose message names the line, the cause and the fix.
 
 Only the standard library is imported: `meshd.fleet` sends this module to devices.
 """
@@ -24,7 +24,7 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Web pages and messengers put these in: a no-break space looks like a space, the others like nothing.
+# Web pages and messengers insert these no-break spaces and zero-width characters.
 _UNSEEN: Final = str.maketrans({"\u00a0": " ", "\u202f": " ", "\u200b": "", "\u2060": "", "\ufeff": ""})
 _QUOTES: Final = str.maketrans("\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a", '"""""\'\'\'')
 _ASSIGNMENT: Final = re.compile(r"\s*(?P<key>-*[A-Za-z][\w .-]*?)\s*[=:]\s*(?P<value>\S.*?)\s*")
@@ -33,7 +33,7 @@ _PLACE: Final = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)"
 
 
 class Unreadable(ValueError):
-    """Text that cannot be read, or not in one way only. The message follows the file's name."""
+    """Unreadable or ambiguous text. The message is printed after the file name."""
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -76,12 +76,12 @@ def entries(text: str) -> Iterator[tuple[int, str]]:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """A TOML document. Lines that only lack their quotes or have curly ones are accepted. Raises Unreadable."""
-    text = text.translate(_UNSEEN) + "\n"  # an error in the last line is then told with its number
+    text = text.translate(_UNSEEN) + "\n"  # so an error in the last line gets a line number
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         problem = error
-    if '"""' not in text and "'''" not in text:  # inside those a line is no setting
+    if '"""' not in text and "'''" not in text:  # multi-line strings hold no settings
         try:
             return tomllib.loads("\n".join(map(_with_quotes, text.split("\n"))))
         except tomllib.TOMLDecodeError as error:
@@ -89,7 +89,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     lines = text.split("\n")
     reason, place = _PLACE.sub("", str(problem)), _PLACE.search(str(problem))
     number = int(place[1]) if place and place[1] else 0
-    if not number:  # told at the end of the file is what was opened on a line before
+    if not number:  # an error at EOF means that an earlier line left something open
         open_lines = (i for i, line in enumerate(lines, 1) if "=" in line and not _is_toml(_with_quotes(line)))
         number, reason = next(open_lines, len(lines) - 1), "a quote or a bracket is not closed"
     reason = {"Cannot overwrite a value": "this is set twice"}.get(reason, reason)
@@ -114,7 +114,7 @@ def _with_quotes(line: str) -> str:
 
 
 def _quoted(value: str) -> str:
-    """A TOML value; text without any quote gets them."""
+    """Return a TOML value, quoting bare text."""
     return value if _is_toml(f"x = {value}") or re.search(r"[\"'\[\]{}]", value) else json.dumps(value)
 
 
@@ -150,7 +150,7 @@ def find_key(given: str, known: Iterable[str]) -> str | None:
 
 
 def did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str, likeness: float = 0.6) -> str:
-    """``; did you mean X?`` for the known name that is nearest, "" where none is near. ``show`` spells it."""
+    """Return ``; did you mean X?`` for the closest known name, or "" if none is close. ``show`` formats it."""
     near = difflib.get_close_matches(given.lower(), list(known), n=1, cutoff=likeness)
     return f"; did you mean {show(near[0])}?" if near else ""
 

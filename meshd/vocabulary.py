@@ -1,13 +1,13 @@
-"""The nouns of the mesh: node ids, endpoints, layer ranges, adverts, health.
+"""The core data types of the mesh: node ids, endpoints, layer ranges, adverts, health.
 
-Everything here is plain immutable data that every other package may import. This module knows nothing of sockets, clocks,
-threads or torch, and never will.
+Everything here is plain immutable data that every other package may import. This module knows nothing of sockets, clocks, threads
+or torch, and never will.
 
 Conventions, once for the whole code base:
 
 * layer ranges are half-open; ``0..15`` and ``15..30`` meet;
-* units stand in names: ``_s`` and ``_ms`` are durations, ``_bytes`` sizes, ``_mb`` is 2**20 bytes, ``_tokens`` counts;
-* ``now`` is monotonic seconds as a float, handed in by whoever owns a clock.
+* units are part of names: ``_s`` and ``_ms`` are durations, ``_bytes`` sizes, ``_mb`` is 2**20 bytes, ``_tokens`` counts;
+* ``now`` is monotonic seconds as a float, passed in by the caller.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def is_node_name(text: str) -> bool:
 
 
 def stored_name(name: str) -> str:
-    """The model whose files a name stands for: ``@dtype`` is how it is computed, and has none of its own."""
+    """Return the stored model's name: ``@dtype`` selects the arithmetic and has no files of its own."""
     return name.partition("@")[0]
 
 
@@ -77,8 +77,11 @@ def is_model_name(text: str) -> bool:
 
 
 def is_host(text: str) -> bool:
-    """True when ``text`` may be a host: a name or a literal. Only an IPv6 literal has a scope (``fe80::1%eth0``): elsewhere a
-    ``%`` would make a name of what looks like an address, and looking a name up blocks."""
+    """True when ``text`` is a valid host name or IP literal.
+
+    Only an IPv6 literal may have a scope (``fe80::1%eth0``). Elsewhere a ``%`` would turn an address into a name, and name
+    resolution blocks.
+    """
     return text.isprintable() and _NOT_IN_HOST.search(text) is None and text != "" and ("%" not in text or ":" in text)
 
 
@@ -132,14 +135,14 @@ class Endpoint:
 
     @property
     def is_any(self) -> bool:
-        """True for an address that stands for all of a device: something to listen on, not to connect to."""
+        """True for a wildcard address, which can be bound but not connected to."""
         try:
             return not self.host or ipaddress.ip_address(self.host.partition("%")[0]).is_unspecified
         except ValueError:
             return False
 
     def reached_at(self, addresses: Iterable[Endpoint]) -> Endpoint | None:
-        """This; where it stands for any address, the first host of ``addresses`` with this port, or None."""
+        """Return this endpoint. For a wildcard, return the first host of ``addresses`` with this port, or None."""
         return next((Endpoint(other.host, self.port) for other in addresses), None) if self.is_any else self
 
     def __str__(self) -> str:
@@ -187,7 +190,7 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
 
 
 class NodeStatus(StrEnum):
-    """What a member is believed to be. Only gossip decides it."""
+    """A node's membership state. Only gossip sets it."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -197,7 +200,7 @@ class NodeStatus(StrEnum):
 
 
 BARRED: Final = "on the block list"
-"""Why a member is not admitted that may be well, but is not wanted."""
+"""The admission reason of a blocked member, which may well be healthy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +214,7 @@ class Loading:
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """What a device says it can do. ``layer_ms`` is measured by its own self-check, per layer."""
+    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer."""
 
     device: str = "cpu"
     capacity_mb: int = 0
@@ -241,10 +244,10 @@ NO_OFFER: Final = Offer()
 
 @dataclass(frozen=True, slots=True)
 class Advert:
-    """What a node says of itself: a signed rumour, changed by its owner only.
+    """A node's signed self-description, spread by gossip. Only its owner changes it.
 
-    Identity is ``(node_id, epoch, incarnation)``: ``epoch`` orders runs of one device and is persisted, ``incarnation`` is
-    raised by the owner within a run.
+    Identity is ``(node_id, epoch, incarnation)``: ``epoch`` orders runs of one device and is persisted, ``incarnation`` is raised
+    by the owner within a run.
     """
 
     node_id: NodeId
@@ -259,7 +262,7 @@ class Advert:
     capability: Capability = field(default_factory=Capability)
     entry: bool = False  # has a tokenizer: may own requests
     draining: bool = False
-    former: NodeId | None = None  # the identity this device gave up to another one that runs with it: a cloned disk
+    former: NodeId | None = None  # the identity this device gave up to a clone of its disk
 
     @property
     def offer(self) -> Offer:
@@ -321,7 +324,7 @@ class ModelSpec:
         return LayerRange(0, self.num_layers)
 
     def boundaries(self, stride: int) -> list[int]:
-        """Where a range may begin and end, if the architecture keeps ``stride`` layers together."""
+        """Valid range boundaries, if the architecture keeps ``stride`` layers together."""
         return [*range(0, self.num_layers, stride), self.num_layers]
 
     def weight_bytes(self, layers: LayerRange) -> int:
