@@ -1,7 +1,6 @@
-"""One answer across several nodes: an entry that owns the request, hops that compute its ranges, and what both do when a node is
-slow or gone.
+"""Pipeline-parallel generation with failover: an entry owns the request, and hops compute its layer ranges.
 
-`session` decides for the entry and `hop` for a range, as pure cores; `entry` and `relay` are their shells on trio, `courier`
-carries the messages between nodes, `service` is all of it as the daemon holds it. `request` is the contract with the API. Which
-nodes there are to choose from is the routing's business, what a token means the API's.
+`session` (for the entry) and `hop` (for one range) are pure cores. `entry` and `relay` are their trio shells. `streams` carries
+messages between nodes, `service` composes the parts for the daemon, and `request` is the contract with the API. Routing supplies
+the candidate nodes, and the API turns tokens into text.
 """

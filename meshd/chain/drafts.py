@@ -1,16 +1,15 @@
-"""Guesses at the next tokens, and whether to send them. Pure.
+"""Speculative decoding by prompt lookup: proposes draft tokens and decides how many to send. Pure.
 
-Text repeats itself: a name, a list, code that is edited. The longest end of a session's ids that has occurred before is looked
-up, and what followed it then is the guess (prompt lookup). A step carries the guesses behind the last token; the exit draws a
-token for each row, and the entry accepts while guess == drawn token. Draws are keyed by (seed, position) and rows of a window
-equal rows computed one by one where arithmetic is deterministic, so an answer is the same with and without guesses.
+Text repeats itself (names, lists, edited code). The draft is what followed the longest suffix of the ids that occurred before. A
+step carries the drafts after the last token. The exit samples a token per row, and the entry accepts drafts while they match.
+Drafts never change the answer: sampling is keyed by (seed, position), and deterministic arithmetic gives the same rows in a
+window as one by one.
 
-How many are sent is decided by what was measured in this session: how often guesses of that length of match came true (told
-from every token, also when nothing was sent), and what a pass and a row more in it take. A pass with k guesses makes
-``1 + q + .. + q^k`` tokens; the k with the most tokens per second wins, and no guess is sent unless that is better by
-`WORTHWHILE`. So a slow link makes guesses cheap, and text that does not repeat sends none.
+Each session measures the cost of a pass, the cost of an extra row, and the acceptance rate q per match length (on every token,
+even if no draft was sent). A pass with k drafts yields ``1 + q + .. + q^k`` tokens. The k with the most tokens per second is used
+if it beats a plain step by `WORTHWHILE`. So drafts are cheap on a slow link, and text that does not repeat sends none.
 
-Must not know routes, messages, clocks. Units: seconds, ids. `Drafts` is the seam: simulations guess by script.
+Independent of routes, messages and clocks. Units: seconds, ids. Simulations plug in scripted `Drafts`.
 """
 
 from __future__ import annotations
@@ -18,25 +17,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-MAX_DRAFTS: Final = 8  # guesses in one step; verifying 8 rows more costs about a fifth of a pass (measured)
-MAX_MATCH: Final = 4  # longer ends are not told apart
+MAX_DRAFTS: Final = 8  # per step; verifying 8 extra rows costs about a fifth of a pass (measured)
+MAX_MATCH: Final = 4  # longest suffix that is matched
 WORTHWHILE: Final = 1.08
-ROW_SHARE: Final = (
-    0.03  # what a row more costs, as a share of a pass's compute, until it was measured (measured: 0.024)
-)
+ROW_SHARE: Final = 0.03  # initial cost of an extra row, as a share of a pass's compute (measured: 0.024)
 NEWEST: Final = 0.2
-_FIRST_GUESS: Final = (0.0, 0.1, 0.3, 0.5, 0.6)  # right ones by length of match, until they were counted
+_FIRST_GUESS: Final = (0.0, 0.1, 0.3, 0.5, 0.6)  # initial acceptance rate by match length
 
 
 class Drafts(Protocol):
-    """Where an entry gets its guesses from."""
+    """A source of draft tokens for speculative decoding."""
 
     def propose(self, ids: Sequence[int], most: int) -> tuple[int, ...]:
         """Guesses for the positions from ``len(ids)`` on, at most ``most``. Called once before each token's step."""
         ...
 
     def learn(self, guesses: int, elapsed_s: float, compute_s: float) -> None:
-        """A pass with so many guesses took that long, ``compute_s`` of it in the stages."""
+        """Record the duration of a pass with ``guesses`` drafts; the stages took ``compute_s`` of it."""
         ...
 
 
@@ -45,7 +42,7 @@ class NgramDrafts:
 
     def __init__(self) -> None:
         self._indexed = 0
-        self._after: dict[tuple[int, ...], int] = {}  # what each end of ids was last followed by: a position
+        self._after: dict[tuple[int, ...], int] = {}  # n-gram -> position after its latest occurrence
         self._rates = list(_FIRST_GUESS)
         self._seen = [0] * len(_FIRST_GUESS)
         self._bet: tuple[int, int, tuple[int, ...]] = (0, 0, ())  # position, length of match, guesses
@@ -62,7 +59,7 @@ class NgramDrafts:
         self._cost.learn(guesses, elapsed_s, compute_s)
 
     def _settle(self, ids: Sequence[int]) -> None:
-        """What became of the last guesses, whether they were sent or not: each tells until the first that was wrong."""
+        """Update the acceptance rate from the last drafts, sent or not, up to the first wrong one."""
         position, match, guesses = self._bet
         for guess, token in zip(guesses, ids[position:], strict=False):
             self._seen[match] += 1
@@ -80,13 +77,13 @@ class NgramDrafts:
         for n in range(min(MAX_MATCH, len(ids)), 0, -1):
             at = self._after.get(tuple(ids[-n:]))
             if at is not None:
-                period = len(ids) - at  # what follows may reach the end: then it goes round
+                period = len(ids) - at  # wrap around at the end of the ids
                 return n, tuple(ids[at + i % period] for i in range(MAX_DRAFTS))
         return 0, ()
 
 
 class _Cost:
-    """What a pass takes: wires, the stages' compute for one row, and each row more. Seconds."""
+    """Cost model of a pass, in seconds: network, first row and each extra row."""
 
     def __init__(self) -> None:
         self._wire_s = 0.0
@@ -101,10 +98,9 @@ class _Cost:
             self._row_s = _newer(self._row_s, max(0.0, compute_s - self._one_s) / guesses)
 
     def best(self, rate: float, most: int) -> int:
-        """How many of ``most`` guesses, each right with probability ``rate`` if the one before was, make the most tokens a
-        second."""
+        """Return the draft count, up to ``most``, that maximises tokens per second at the conditional acceptance ``rate``."""
         one_s = self._one_s
-        if one_s is None:  # a plain pass first: without it nobody can tell what a row more takes
+        if one_s is None:  # measure a plain pass first, as the baseline for extra rows
             return 0
         row_s = ROW_SHARE * one_s if self._row_s is None else self._row_s
         plain_s = self._wire_s + one_s
@@ -112,7 +108,7 @@ class _Cost:
         for k in range(1, most + 1):
             power *= rate
             tokens += power
-            # Passes that cost nothing (a rehearsal) are all alike: then more tokens are better.
+            # If passes cost nothing (a rehearsal), more tokens are always better.
             gain = tokens * plain_s / (plain_s + k * row_s) if plain_s > 0.0 else tokens
             if gain > best:
                 best, chosen = gain, k

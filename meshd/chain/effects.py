@@ -1,6 +1,6 @@
-"""What the chain's pure cores ask of their shells. Plain data.
+"""Effects that the chain's pure cores return to their shells. Plain data.
 
-`Send` is both cores'; `Begin`, `Compute`, `ReadLog` and `Forget` are a hop's; the rest are an entry's session's.
+Both cores return `Send`. Hops return `Begin`, `Compute`, `ReadLog` and `Forget`. The entry's session returns the rest.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
 class Send(Struct, frozen=True):
-    """Bring ``message`` to ``to``; ``via`` passes it on if there is no live link to ``to``."""
+    """Send ``message`` to ``to``, through ``via`` if there is no live link."""
 
     to: NodeId
     message: ChainMessage
@@ -24,7 +24,7 @@ class Send(Struct, frozen=True):
 
 
 class Compute(Struct, frozen=True):
-    """Ask the engine for a run; settle with what came of it."""
+    """Submit a run to the engine, then settle with the outcome."""
 
     session: SessionId
     layers: LayerRange
@@ -33,7 +33,7 @@ class Compute(Struct, frozen=True):
 
 
 class Begin(Struct, frozen=True):
-    """Ask the engine what it keeps of a prompt; settle with what came of it."""
+    """Look up a prompt in the prefix cache, then settle with the outcome."""
 
     session: SessionId
     layers: LayerRange
@@ -42,7 +42,7 @@ class Begin(Struct, frozen=True):
 
 
 class ReadLog(Struct, frozen=True):
-    """Ask the engine for rows ``[start, end)`` sent downstream; settle with what came of it."""
+    """Read rows ``[start, end)`` of the boundary log, then settle with the outcome."""
 
     session: SessionId
     layers: LayerRange
@@ -74,7 +74,7 @@ class Watch(Struct, frozen=True):
 
 
 class Failover(Struct, frozen=True):
-    """Another route is tried. ``hedge``: beside the one that runs."""
+    """Failover to another route. With ``hedge``, the current one keeps running."""
 
     swaps: tuple[Swap, ...]
     route: Route

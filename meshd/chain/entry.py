@@ -1,8 +1,8 @@
 """The entry side of a node: runs requests. A trio shell around `session.Session`.
 
 Owns the tasks of a request (its timer, its watched links) and the queue of events to its client. Implements
-`chain.request.Chain`. Everything of a request lives in the service's nursery and not in the client's: a client that leaves
-cancels its request, and an error reaches it as what it is and not wrapped in a group.
+`chain.request.Chain`. Requests run in the service's nursery, not the client's. A client that leaves cancels its request. Errors
+reach the client without an exception group.
 
 A request without a live route waits up to a second if the missing layers are about to be proven. One with a deadline waits until
 then while nodes load them. ``stateless`` requests run each token as a session of its own, so a token's loss costs a token's time
@@ -63,7 +63,7 @@ from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 log = logging.getLogger(__name__)
 
-EVENT_SLACK: Final = 16  # events of a request beside its tokens
+EVENT_SLACK: Final = 16  # queue slots for events other than tokens
 SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
 NewDrafts = Callable[[GenerationRequest], Drafts | None]
@@ -71,7 +71,7 @@ NewDrafts = Callable[[GenerationRequest], Drafts | None]
 
 @dataclass(frozen=True, slots=True)
 class EntryParts:
-    """What an entry is made of."""
+    """An entry's dependencies."""
 
     self_id: NodeId
     links: Links
@@ -98,17 +98,17 @@ class _Answer:
         self.token_times: list[float] = []
         self.recoveries: list[Recovery] = []
         self.stopped = False
-        self.waits_for_load = False  # true once nodes were loading what it lacks: then their proof is awaited too
+        self.waits_for_load = False  # missing layers were seen loading: wait for their proof too
         self.settles_by = self.began + SETTLE_S  # until then a node without layers may begin to load some
         self.on_stop: Callable[[], None] = _nothing
         self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
 
     def started(self, planned: PlannedRoute) -> None:
-        """The request has a route."""
+        """Emit `Started` with the route."""
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
 
     def stop(self) -> None:
-        """`Events.stop`: no more tokens are wanted, the report is."""
+        """`Events.stop`: stop generating, but still report."""
         self.stopped = True
         self.on_stop()
 
@@ -135,12 +135,12 @@ class _Answer:
         return event
 
     def left_s(self) -> float | None:
-        """Until the request's deadline; None if it has none."""
+        """Return the time to the deadline, or None without one."""
         whole_s = self.request.deadline_s
         return None if whole_s is None else max(0.0, self.began + whole_s - trio.current_time())
 
     def timings(self) -> Timings:
-        """So far. What came in one moment, as a single token does, counts over the whole time."""
+        """Return the timings so far. If all tokens arrived at once, the rate is over the total time."""
         now, times = trio.current_time(), self.token_times
         whole_s, rest_s = now - self.began, times[-1] - times[0] if times else 0.0
         return Timings(
@@ -189,16 +189,16 @@ class Entry:
 
     @property
     def in_flight(self) -> int:
-        """Requests that run."""
+        """Number of running requests."""
         return self._answers
 
     @property
     def deaf(self) -> bool:
-        """True while requests wait for several other nodes and none of those is heard: then it is this node that is cut off.
-        Nodes that were given up are not waited for."""
+        """True if this node seems partitioned: requests wait for several peers and all are silent. Abandoned attempts do not
+        count."""
         awaited = {node for driven in self._driven.values() for node in driven.core.nodes} - {self._parts.self_id}
         if len(awaited) < 2:
-            return False  # one that is silent is that one's affair
+            return False  # a single silent peer counts as that peer's fault
         links = [link for node in awaited if (link := self._parts.links.live(node)) is not None]
         heard = max(driven.began for driven in self._driven.values())
         return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + DEAF_S
@@ -222,7 +222,7 @@ class Entry:
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[Events]:
-        """Run ``request`` while inside. Raises the caller's errors here, the room's from the iterator."""
+        """Run ``request`` in this context. Caller errors are raised here, mesh errors by the iterator."""
         observed: Observed = Signal()
         self.requests.emit(request, observed)
         outcome = "cancelled"
@@ -254,7 +254,7 @@ class Entry:
         return answer
 
     def deliver(self, source: NodeId, message: ChainMessage) -> bool:
-        """A message for a session of this entry; False if it has none of that id."""
+        """Deliver a message to its session; return False if that is unknown."""
         driven = self._driven.get(message.session)
         if driven is None:
             return False
@@ -264,7 +264,7 @@ class Entry:
         return True
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """The courier cannot reach ``node``. Without an attempt the node's watch will say so itself."""
+        """Handle an unreachable ``node``. Without an attempt, leave the report to its watch."""
         driven = self._driven.get(session)
         if driven is not None and attempt is not None:
             self._carry(driven, driven.core.unreachable(node, why, trio.current_time(), attempt=attempt))
@@ -272,7 +272,7 @@ class Entry:
     # --- a request ----------------------------------------------------------------------------------------------------
 
     def _checked(self, request: GenerationRequest, spec: ModelSpec) -> GenerationRequest:
-        """Refuse what cannot be; stop at the end of the context."""
+        """Validate the request and cap ``max_tokens`` to the context."""
         if not request.prompt:
             raise CallerError("an empty prompt has no next token", param="prompt")
         if request.max_tokens < 1:
@@ -290,7 +290,7 @@ class Entry:
         return SessionId(f"{self._parts.rng.getrandbits(128):032x}")
 
     async def _run_answer(self, answer: _Answer) -> None:
-        """Everything of one request, from its first route to its last event."""
+        """Run one request, from its first route to its last event."""
         try:
             with answer.scope:
                 if answer.request.sticky:
@@ -330,7 +330,7 @@ class Entry:
                 return
 
     async def _plan(self, answer: _Answer, request: GenerationRequest) -> PlannedRoute:
-        """A route; layers whose proof is pending are waited for up to a second, and those that are loading until the deadline."""
+        """Return a route. Wait up to a second for a pending proof, and until the deadline for loading layers."""
         parts, spec = self._parts, answer.spec
         give_up = trio.current_time() + PENDING_S
         while True:
@@ -368,7 +368,7 @@ class Entry:
             )
 
     def _begun_route(self, answer: _Answer, request: GenerationRequest, now: float) -> PlannedRoute | None:
-        """The route on which an earlier try has computed a part of this prompt, if it can still be walked."""
+        """Return the route on which an earlier try computed part of this prompt, if still usable."""
         spec, begun = answer.spec, self._unfinished.take(_prompt_hash(request, answer.spec))
         if not begun or request.pinned:
             return None
@@ -384,7 +384,7 @@ class Entry:
     async def _run_session(
         self, answer: _Answer, request: GenerationRequest, session: SessionId, planned: PlannedRoute
     ) -> tuple[Session, str]:
-        """One session to its end. Raises what it failed with."""
+        """Run one session to its end; raise its error if it fails."""
         parts, spec, began = self._parts, answer.spec, trio.current_time()
         core = Session(
             session,
@@ -410,7 +410,7 @@ class Entry:
                     if answer.stopped:
                         self._carry(driven, core.stop())
                     failure = await self._drive(driven)
-                finally:  # before the nursery closes: what still arrives must find the session over
+                finally:  # before the nursery closes: late messages must find the session over
                     self._carry(driven, core.cancel())
                 nursery.cancel_scope.cancel()
         finally:
@@ -450,7 +450,7 @@ class Entry:
                 driven.core.heard(node, link.last_heard)
 
     async def _watch(self, driven: _Driven, watch: Watch) -> None:
-        """Keep PINGs going to a hop; say so when its link ends or cannot be made."""
+        """Keep pinging a hop; report when its link closes or cannot be opened."""
         why = LossReason.REFUSED
         try:
             link = await self._parts.links.get(watch.node)
@@ -496,7 +496,7 @@ class Entry:
                     driven.finished = effect.reason
                 case Fail():
                     driven.failure = effect.error
-        # Progress moves the deadline away: then the timer may find out by itself, which costs nothing a token.
+        # Progress only postpones the deadline, so the timer need not be woken for every token.
         if driven.core.over or driven.core.due() < driven.waits_until:
             driven.changed.set()
 

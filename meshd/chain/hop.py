@@ -1,20 +1,19 @@
-"""One hop of one session: what a node does for the range ``layers`` of a session that an entry elsewhere owns. Pure.
+"""The state machine of one hop: what a node does for one layer range of one session. Pure.
 
-Owns the order of work (one computation at a time, steps in order), what is missing and who was asked for it, and the newest
-attempt. It must not know routes beyond its own next, tokens' meaning, clocks or sockets; it never changes a route and never
-gives up on a session by itself: a hop that cannot go on tells the entry (`Lost`) and does nothing else.
+Owns the order of work (one computation at a time, steps in order), the requests for missing rows, and the newest attempt. It is
+independent of the route beyond the next hop, text, clocks and sockets. It never changes a route or abandons a session: a hop that
+cannot continue only sends `Lost` to the entry.
 
 Invariants:
 
-* a step whose (attempt, seq) is not greater than the last one's is ignored; a step of a later attempt supersedes everything
-  that waits here, because the entry sends again whatever it still wants;
-* a step that starts after this hop's end waits at the head of the queue while its sender is asked (`Need`) for the rows before
-  it; steps behind it wait too, so a prompt's chunks that were already under way are not sent twice;
-* a `Need` from downstream is answered from the boundary log and needs no memory of what was sent: it may speak of any attempt,
-  which is what lets a newcomer be filled while the old route runs. A log that is too short is filled the same way from
-  upstream, and so on up to the entry's ids;
-* ``have`` never promises more than one eviction less than the truth: the engine's NeedRows corrects it. Rows of drafts that a
-  step does not confirm are not counted on (`holding`).
+* A step is ignored unless its (attempt, seq) exceeds the last one's. A later attempt supersedes all queued work, because the
+  entry re-sends what it still needs.
+* A step that starts beyond the held rows blocks the queue while a `Need` fetches the gap from its sender. Later steps wait too,
+  so prompt chunks in flight are not sent twice.
+* A `Need` from downstream is answered from the boundary log, whatever its attempt. So a replacement can be filled while the old
+  route runs. A short log is first filled from upstream, recursively up to the entry's ids.
+* ``have`` is out of date by at most one eviction, which the engine's NeedRows corrects. Draft rows count only after a step
+  confirms them (`HeldSteps`).
 
 Times are monotonic seconds.
 """
@@ -36,19 +35,15 @@ from meshd.inference.engine import Ran, Run
 from meshd.vocabulary import LayerRange, NodeId
 
 # --- held steps -------------------------------------------------------------------------------------------------------
-# Which positions of a session a hop holds, and which of them are still guesses. Pure.
+# Speculative decoding leaves rows whose tokens may be wrong. The next step truncates them, but a hop that missed it (replaced,
+# cut off, late) still holds them. So draft rows stay unconfirmed until their ids match a step's `recent`. Rows that differ or
+# cannot be checked count as missing, and a Need fetches them again.
 #
-# A draft window leaves rows behind whose tokens may turn out wrong. The next step over the same hops cuts them off at its
-# start; a hop that missed that step (it was replaced, cut off, late) still holds them when it is asked again. So the rows
-# behind the last final one are in doubt, with the ids they were computed from, until a step says which ids are before its start
-# (`recent`). What does not agree, or cannot be told, counts as not held: it comes again by the one way in which rows come, a
-# Need.
-#
-# Invariants: ``sure <= have``; doubt is at most one window long; a row before a step's start that this has agreed to is final.
+# Invariants: ``sure <= have``; at most one window is unconfirmed; rows before an accepted step's start are final.
 
 
 class HeldSteps:
-    """Positions ``[0, have)``, those from ``sure`` on in doubt."""
+    """Held positions ``[0, have)``, unconfirmed from ``sure`` on."""
 
     __slots__ = ("_guess", "have", "sure")
 
@@ -58,7 +53,7 @@ class HeldSteps:
         self._guess: tuple[int, ...] = ()  # ids of the last window's guesses; they end at ``have``
 
     def reaches(self, step: Step) -> bool:
-        """True when everything before the step's start is here and right. What is wrong is let go."""
+        """True if all rows before the step's start are held and correct. Discards wrong ones."""
         known_from = step.start - len(step.recent)
         while self.sure < min(self.have, step.start):
             at = self.sure
@@ -74,12 +69,12 @@ class HeldSteps:
         self.sure = step.end - len(step.guess)
 
     def filled(self, end: int) -> None:
-        """Rows that were asked for were computed: they are final, and whatever lay behind them is gone."""
+        """Record a computed fill: its rows are final, and later rows are gone."""
         self.have = self.sure = end
         self._guess = ()
 
     def lost(self, have: int) -> None:
-        """No more than ``have`` positions are here."""
+        """Truncate to at most ``have`` positions."""
         if have < self.have:
             self._guess = self._guess[: max(0, have - (self.have - len(self._guess)))]
             self.have, self.sure = have, min(self.sure, have)
@@ -90,8 +85,8 @@ class HeldSteps:
 MAX_QUEUE: Final = 64  # steps that wait at one hop
 MAX_OWED: Final = 8  # needs from downstream that wait for a fill from upstream
 FILL_ROWS: Final = 256  # rows in one Fill
-NEED_ROWS: Final = 16 * FILL_ROWS  # in one Need: what answers it is sent at once, and must have room where it waits
-NEED_AGAIN_S: Final = 1.0  # an unanswered Need is repeated, each time after twice as long
+NEED_ROWS: Final = 16 * FILL_ROWS  # per Need: its fills are sent at once and must fit the send queue
+NEED_AGAIN_S: Final = 1.0  # first retry of an unanswered Need; exponential backoff
 
 
 class _Queued(Struct, frozen=True):
@@ -103,8 +98,10 @@ class _Queued(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Want:
-    """Rows wanted from upstream: the next fill must start at ``next``, those before ``asked`` were asked for. ``since``: when one
-    came, at first when it was asked for."""
+    """Rows wanted from upstream.
+
+    The next fill must start at ``next``. Rows before ``asked`` were requested. ``since``: time of the last fill or first request.
+    """
 
     key: tuple[int, int]
     source: NodeId
@@ -121,15 +118,15 @@ class HopSession:
     """State and rules of one (session, layers)."""
 
     def __init__(self, self_id: NodeId, step: Step, source: NodeId, tickets: Iterator[int]) -> None:
-        """``tickets`` gives no number twice at this node: an answer to the hop that a session had before is none to this."""
+        """``tickets`` are unique per node, so results for a session's earlier hop never match this one."""
         self.session = step.session
         self.layers = step.layers
         self.entry = step.plan.entry
-        self.upstream = source  # who a reply goes back through
+        self.upstream = source  # fallback path for replies
         self.attempt = -1
-        self.windows = False  # what to tell the entry of this node's arithmetic
+        self.windows = False  # reported to the entry as `Trace.windows`
         self._self = self_id
-        self._holding = HeldSteps()
+        self._held = HeldSteps()
         self._origin = step.plan.origin
         self._next: NodeId | None = None
         self._last = (-1, -1)
@@ -147,7 +144,7 @@ class HopSession:
     @property
     def have(self) -> int:
         """How many positions this hop's engine holds, guesses included."""
-        return self._holding.have
+        return self._held.have
 
     @property
     def computing(self) -> bool:
@@ -157,13 +154,13 @@ class HopSession:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
-        """Rows to run, or (n = 0) a request to be ready for them."""
+        """Queue a step. With n = 0 it only prepares the hop."""
         key = step.key
         if key <= self._last or any(item.step.key == key for item in self._queue):
             return []
         item = _Queued(step, source, now, now + step.remaining_ms / 1000.0)
         if step.n == 0:
-            if self._holding.reaches(step):
+            if self._held.reaches(step):
                 return self._pass_on(item, Ran(), now)
         else:
             if step.attempt > self.attempt:
@@ -177,15 +174,15 @@ class HopSession:
 
     def begun(self, have: int) -> None:
         """The engine began this session with ``have`` final positions of its prompt, before any step."""
-        self._holding.filled(have)
+        self._held.filled(have)
 
     def fill(self, fill: Fill, now: float) -> list[Effect]:
-        """Rows that were asked for; anything else is a leftover and ignored."""
+        """Accept requested rows; ignore stale fills."""
         want = self._want
         if want is None or (fill.attempt, fill.seq) != want.key or fill.start != want.next:
             return []
         want.next = fill.end
-        # A slow wire is not to carry the rest again each time.
+        # Adapt the timeout, or a slow link would carry the rest repeatedly.
         want.wait_s = max(NEED_AGAIN_S, 2.0 * (now - want.since))
         want.since, want.again_at = now, now + want.wait_s
         self._fills.append(fill)
@@ -193,11 +190,11 @@ class HopSession:
         return [*more, *self._go(now)]
 
     def need(self, need: Need, source: NodeId) -> list[Effect]:
-        """The next hop lacks rows that this one sent or can make again."""
+        """Serve the next hop's request for missing rows."""
         return [self._read(need, source)]
 
     def progress(self, attempt: int, seq: int) -> Progress:
-        """Where that step is."""
+        """Return the step's phase."""
         key = (attempt, seq)
         running = self._running[1] if self._running else None
         if isinstance(running, _Queued) and running.step.key == key:
@@ -218,12 +215,12 @@ class HopSession:
         if item is None:
             return []
         if isinstance(item, Fill):
-            self._holding.filled(item.end)
+            self._held.filled(item.end)
             self._filled += item.n
             if self._want and self.have >= self._want.upto:
                 self._want = None
             return [*self._settle_owed(now), *self._go(now)]
-        self._holding.ran(item.step)
+        self._held.ran(item.step)
         effects: list[Effect] = []
         if self._queue and self._queue[0] is item:  # else: superseded while it ran
             self._queue.popleft()
@@ -235,7 +232,7 @@ class HopSession:
         item = self._finished(ticket)
         if item is None:
             return []
-        self._holding.lost(have)
+        self._held.lost(have)
         if isinstance(item, Fill):
             self._fills.clear()
             if self._want:
@@ -244,8 +241,10 @@ class HopSession:
         return [*self._settle_owed(now), *self._go(now)]
 
     def failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
-        """The engine refused or died: this hop is lost to the session's current attempt. ``ROWS``: the hop before it is, which
-        sent what no engine takes; what the entry itself sent is its own affair."""
+        """Report an engine failure: this hop is lost to the current attempt.
+
+        ``ROWS`` blames the previous hop for invalid rows instead, unless they came from the entry.
+        """
         item = self._finished(ticket)
         if item is None:
             return []
@@ -253,7 +252,7 @@ class HopSession:
         if why is LossReason.ROWS and sender is None:
             why = LossReason.ENGINE
         if why is LossReason.ENGINE:
-            self._holding.lost(0)
+            self._held.lost(0)
         attempt = item.attempt if isinstance(item, Fill) else item.step.attempt
         if attempt < self.attempt:
             return self._go(now)
@@ -266,7 +265,7 @@ class HopSession:
         return [self._lost(attempt, why, detail)]
 
     def log_read(self, ticket: int, rows: bytes) -> list[Effect]:
-        """The log had the rows: they travel as fills."""
+        """Send rows of the boundary log as fills."""
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -288,13 +287,15 @@ class HopSession:
         if len(self._owed) < MAX_OWED:
             self._owed.append((need, source))
         if self._running:
-            return []  # its outcome says where the log really ends
-        self._holding.lost(have)
+            return []  # its outcome shows where the log really ends
+        self._held.lost(have)
         return self._settle_owed(now)
 
     def log_failed(self, ticket: int, why: LossReason, detail: str) -> list[Effect]:
-        """The log cannot be read. That says nothing of what is held, and filling it anew would end here again and again:
-        the attempt that wants the rows has to do without this hop."""
+        """Report this hop as lost to the attempt that needs its unreadable log.
+
+        The held rows are unaffected. Refilling the log would fail the same way for ever.
+        """
         asked = self._reads.pop(ticket, None)
         return [] if asked is None else [self._lost(asked[0].attempt, why, detail)]
 
@@ -313,7 +314,7 @@ class HopSession:
         return [Send(self.entry, Lost(self.session, mark, node, lost.layers, why), self.upstream)]
 
     def tick(self, now: float) -> list[Effect]:
-        """Repeat a Need that nobody answered."""
+        """Retry an unanswered Need."""
         want = self._want
         if want is None or now < want.again_at:
             return []
@@ -339,7 +340,7 @@ class HopSession:
         self._filled = 0
 
     def _adopt(self, item: _Queued) -> None:
-        """A real step says where this hop's rows come from and go to."""
+        """Take the upstream and next hop from a step with rows."""
         self._latest = item.step
         self.upstream = item.source
         self._origin = item.step.plan.origin
@@ -359,7 +360,7 @@ class HopSession:
                 self._queue.popleft()
                 if self._want and self._want.key == item.step.key:
                     self._want = None
-            elif not self._holding.reaches(item.step):
+            elif not self._held.reaches(item.step):
                 if self._want is None:
                     effects += self._want_rows(item.step.key, item.source, item.step.plan.origin, item.step.start, now)
                 break
@@ -415,7 +416,7 @@ class HopSession:
         return item
 
     def _pass_on(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
-        """To the next hop, or from the exit to the entry."""
+        """Send the result to the next hop or, at the exit, to the entry."""
         step = item.step
         trail = (*step.trail, Trace(ran.compute_ms, (now - item.arrived) * 1000.0, self._filled, self.windows))
         self._filled = 0
@@ -459,7 +460,7 @@ class HopSession:
 
     def _ask_upstream(self, want: _Want, now: float) -> list[Effect]:
         want.again_at = now + want.wait_s
-        if want.next >= want.upto:  # can only be when an old promise came true meanwhile
+        if want.next >= want.upto:  # the rows turned out to be held in the meantime
             self._want = None
             return self._go(now)
         want.asked = min(want.upto, want.next + NEED_ROWS)
@@ -481,6 +482,6 @@ class HopSession:
         self._owed = [(need, source) for need, source in self._owed if need.upto > self.have]
         if self._owed and self._want is None:
             need = self._owed[0][0]
-            self._holding.lost(self._holding.sure)  # what comes must not rest on guesses
+            self._held.lost(self._held.sure)  # fills must not build on drafts
             effects += self._want_rows((need.attempt, need.seq), self.upstream, self._origin, need.upto, now)
         return effects

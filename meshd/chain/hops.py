@@ -1,14 +1,14 @@
-"""All hops of one node: which session a message is for, what is refused, when a session is forgotten. Pure.
+"""The hop table of a node: dispatches messages, refuses steps and expires sessions. Pure.
 
-Owns the table of `HopSession` and the checks of a step against what this node holds (model digest, range, engine generation,
-addressee). Sessions end by the entry's `End`, by 60 s of silence, or 30 s after their entry was seen to die; the ids of ended
-ones are kept a while so that a message which was still under way does not bring a session back. Times are monotonic seconds.
+Owns every `HopSession` and validates steps (model digest, range, engine generation, addressee). A session ends on the entry's
+`End`, after 60 s of silence, or 30 s after its entry was seen to die. Ended ids are kept as tombstones, so a late message cannot
+revive a session. Times are monotonic seconds.
 
-A session is *abandoned* when its entry was seen to die, or was silent for `QUIET_S`: a living one sends a step or an `Ask` more
-often. Abandoned sessions stay only while no other request wants what they take:
+A session is *abandoned* if its entry died or was silent for `QUIET_S`. A live entry sends a step or an `Ask` more often.
+Abandoned sessions are evicted on demand:
 
-* a request that begins ends those of dead entries, whose prompts the engine then keeps: perhaps it is the same request again;
-* where places or the engine's memory are all taken, the one that was silent longest goes first.
+1. A new request, which may be a retry, ends the sessions of dead entries. The engine then caches their prompts.
+2. When slots or engine memory run out, the session that was silent longest goes first.
 """
 
 from __future__ import annotations
@@ -84,8 +84,8 @@ class Kept(Struct, frozen=True):
 Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
 
 
-class _Room:
-    """One session at this node: its hops by range, and when it is forgotten."""
+class _SessionHops:
+    """One session at this node: its hops by range, and its expiry time."""
 
     __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned")
 
@@ -93,7 +93,7 @@ class _Room:
         self.entry = entry
         self.hear(now)
         self.hops: dict[LayerRange, HopSession] = {}
-        self.begun: dict[LayerRange, int] = {}  # positions that the engine had of the prompt, until the first step
+        self.begun: dict[LayerRange, int] = {}  # cached prompt positions, until the first step
 
     def hear(self, now: float) -> None:
         """A message came."""
@@ -120,7 +120,7 @@ class HopTable:
         self._max_sessions = max_sessions
         self._max_computing = max_computing
         self._tickets = itertools.count(1)
-        self._rooms: dict[SessionId, _Room] = {}
+        self._rooms: dict[SessionId, _SessionHops] = {}
         self._ended: OrderedDict[SessionId, int] = OrderedDict()
 
     def __len__(self) -> int:
@@ -128,11 +128,11 @@ class HopTable:
 
     @property
     def running(self) -> int:
-        """Sessions whose entry is there: those that somebody waits for."""
+        """Number of sessions whose entry is alive."""
         return sum(not room.orphaned for room in self._rooms.values())
 
     def entry_of(self, session: SessionId) -> NodeId | None:
-        """Who owns a session that runs here."""
+        """Return the session's entry, if known."""
         room = self._rooms.get(session)
         return room.entry if room else None
 
@@ -142,7 +142,7 @@ class HopTable:
         return next(iter(room.hops.values())).upstream if room and room.hops else None
 
     def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
-        """A message for a hop of this node. Replies and the like are not for hops and are ignored."""
+        """Dispatch a message to its hop. Messages for an entry are ignored."""
         room = self._rooms.get(message.session)
         if room is not None:
             room.hear(now)
@@ -165,7 +165,7 @@ class HopTable:
         return effects
 
     def settle(self, job: Begin | Compute | ReadLog, outcome: Outcome, now: float) -> list[Effect]:
-        """What came of a `Begin`, `Compute` or `ReadLog` that this emitted."""
+        """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
         room = self._rooms.get(job.session)
         if isinstance(job, Begin):
             return [self._begun(job, outcome, room)] if room else []
@@ -202,14 +202,14 @@ class HopTable:
         return [effect for hop in room.hops.values() for effect in hop.unreachable(node, why, attempt)]
 
     def entry_gone(self, entry: NodeId, now: float) -> None:
-        """The link to ``entry`` ended: its sessions have 30 s to be heard of again."""
+        """Handle a closed link to ``entry``: its sessions expire after 30 s of silence."""
         for room in self._rooms.values():
             if room.entry == entry:
                 room.forget_at = min(room.forget_at, now + ORPHAN_S)
                 room.orphaned = True
 
     def tick(self, now: float) -> list[Effect]:
-        """Forget what is silent; repeat what was not answered."""
+        """Expire silent sessions and retry unanswered Needs."""
         effects: list[Effect] = []
         for session, room in list(self._rooms.items()):
             if now >= room.forget_at:
@@ -229,7 +229,7 @@ class HopTable:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _open(self, ask: Open, source: NodeId, now: float) -> list[Effect]:
-        """What is kept of the prompt, if this node would run the session at all."""
+        """Look up the prompt in the prefix cache, if this node would accept the session."""
         if ask.attempt <= self._ended.get(ask.session, -1):
             return []
         layers, freed = ask.hop.layers, list[Effect]()
@@ -240,13 +240,13 @@ class HopTable:
             freed = self._make_way(now)
             if self._crowded():
                 return [*freed, nothing]
-        room = self._rooms.setdefault(ask.session, _Room(source, now))
+        room = self._rooms.setdefault(ask.session, _SessionHops(source, now))
         if room.entry != source or layers in room.hops:
             return freed
         opening = Opening(ask.session, layers, ask.tenant, ask.ids, ask.reserve_tokens)
         return [*freed, Begin(ask.session, layers, ask.attempt, opening)]
 
-    def _begun(self, job: Begin, outcome: Outcome, room: _Room) -> Send:
+    def _begun(self, job: Begin, outcome: Outcome, room: _SessionHops) -> Send:
         have = outcome.have if isinstance(outcome, Kept) else 0
         if job.layers not in room.hops:
             room.begun[job.layers] = have
@@ -266,7 +266,7 @@ class HopTable:
             lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail)
             return [*freed, Send(step.plan.entry, lost, source)]
         if room is None:
-            room = self._rooms[step.session] = _Room(step.plan.entry, now)
+            room = self._rooms[step.session] = _SessionHops(step.plan.entry, now)
         if room.entry != step.plan.entry:
             return []
         hop = room.hops.get(step.layers)
@@ -300,7 +300,7 @@ class HopTable:
         return ""
 
     def _make_way(self, now: float) -> list[Effect]:
-        """End the abandoned sessions that a request which begins may profit from, or must have the places of."""
+        """Evict abandoned sessions whose prompts or slots a new request may need."""
         effects = self._forget([session for session, room in self._rooms.items() if room.orphaned])
         while self._crowded():
             steps_wait = len(self._rooms) < self._max_sessions
@@ -310,7 +310,9 @@ class HopTable:
             effects += self._forget(going)
         return effects
 
-    def _longest_silent(self, now: float, *, beside: _Room | None = None, computing: bool = False) -> list[SessionId]:
+    def _longest_silent(
+        self, now: float, *, beside: _SessionHops | None = None, computing: bool = False
+    ) -> list[SessionId]:
         """The abandoned session that was silent longest, if there is one; ``computing``: of those with a step in the engine."""
         silent = [
             (room.heard_at, session)
@@ -324,8 +326,8 @@ class HopTable:
             self.computing -= self._rooms.pop(session).computing
         return [Forget(session) for session in sessions]
 
-    def _answer(self, ask: Ask, room: _Room | None, source: NodeId) -> Iterator[Effect]:
-        if room is None:  # unknown here: the whole of the model stands for "none of my ranges"
+    def _answer(self, ask: Ask, room: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
+        if room is None:  # unknown session: one UNSEEN covers all of this node's ranges
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return

@@ -1,14 +1,14 @@
-"""What entries and hops tell each other about one session. Pure.
+"""The wire messages between a session's entry and its hops. Pure.
 
-A hop's address is (node, layers): one node may serve two ranges of one session. ``attempt`` counts the routes that the entry
-has tried and ``seq`` its steps; both only grow, and (attempt, seq) orders everything a hop is asked to do. Positions are
-absolute; a step's rows are the positions ``[start, start + n)``.
+A hop's address is (node, layers): one node may serve two ranges of one session. ``attempt`` counts the routes that the entry has
+tried and ``seq`` its steps; both only grow, and (attempt, seq) orders everything a hop is asked to do. Positions are absolute; a
+step's rows are the positions ``[start, start + n)``.
 
-Who sends what:
+Message flow:
 
 * entry -> hop 0 -> ... -> exit: `Step`, its route shortened by one at each hop;
-* a hop whose state ends before a step's start -> whoever sent the step: `Need`; the answer is `Fill`: rows to compute, to keep
-  and not to pass on;
+* a hop whose state ends before a step's start -> the step's sender: `Need`; the answer is `Fill`: rows to compute, to keep and
+  not to pass on;
 * the exit -> the entry: `Reply`; a hop that lost its next, or cannot serve -> the entry: `Lost`;
 * when progress is missing, the entry -> every hop: `Ask`; the answer is `Progress`;
 * the entry -> every hop before the first step of a long prompt: `Open`; the answer is `Opened`;
@@ -109,9 +109,9 @@ def _hop_untrusted(value: object) -> Hop:
 
 
 class Trace(Struct, frozen=True, array_like=True):
-    """What one hop did for a step: ``hold_ms`` from arrival to departure, of it ``compute_ms``; ``filled`` replayed rows.
+    """One hop's timing of a step: ``hold_ms`` from arrival to departure includes ``compute_ms``.
 
-    ``windows``: rows computed together equal rows computed one by one, so guesses may be sent.
+    ``filled`` counts replayed rows. ``windows``: rows are equal computed together or singly, so drafts may be sent.
     """
 
     compute_ms: Finite
@@ -131,10 +131,10 @@ class _StepExtras(Struct):
 class Step(Payload, frozen=True):
     """Rows to run.
 
-    ``emit`` trailing positions are drawn at the exit. ``n`` 0 prepares: the receiver fills itself up to ``start``, then asks
-    the same of its next; the running session is not touched by it. ``trail`` is what the hops before the receiver did.
-    ``guess`` are the ids of the last rows, as far as they are drafts: nobody may count on those rows. ``recent`` are the final
-    ids before ``start``, as many as somebody may hold guesses of (`holding`).
+    ``emit`` trailing positions are drawn at the exit. ``n`` 0 prepares: the receiver fills itself up to ``start``, then asks the
+    same of its next; the running session is not touched by it. ``trail`` is what the hops before the receiver did. ``guess``
+    holds the ids of the trailing draft rows, which are unconfirmed. ``recent`` holds the final ids before ``start``, as far back
+    as a hop may hold drafts (`hop.HeldSteps`).
     """
 
     KIND = "chain.step"
@@ -159,7 +159,7 @@ class Step(Payload, frozen=True):
             raise ValueError("emit, guess or recent: more than there are positions")
 
     def to_wire(self) -> object:
-        """The history is too long for a head: its length stands there, and its ids follow the rows as int32."""
+        """The history is too long for the header, which holds only its length. Its ids follow the rows as int32."""
         count = len(self.history)
         rows = self.rows + struct.pack(f"<{count}i", *self.history) if count else self.rows
         return structs.replace(self, plan=self.plan.packed, history=count, rows=rows)
@@ -252,7 +252,7 @@ class Reply(_OfAttempt, frozen=True):
 
 
 class LossReason(StrEnum):
-    """What happened to a hop. RESET, REFUSED, SILENT and ROWS speak of another node, the rest of the sender itself."""
+    """Why a hop was lost. RESET, REFUSED, SILENT and ROWS refer to another node, the rest to the sender."""
 
     RESET = "reset"
     REFUSED = "refused"
@@ -278,7 +278,7 @@ class Lost(_OfAttempt, frozen=True):
 
 
 class Ask(_OfAttempt, frozen=True):
-    """Where is the step (attempt, seq)?"""
+    """A progress query for the step (attempt, seq)."""
 
     KIND = "chain.ask"
 
@@ -310,16 +310,16 @@ class Progress(_OfAttempt, frozen=True):
 
 
 class End(_OfAttempt, frozen=True):
-    """Forget the session, unless a later attempt than ``attempt`` has reached you."""
+    """Ends the session, unless the hop has seen an attempt after ``attempt``."""
 
     KIND = "chain.end"
 
 
 class Open(_OfAttempt, frozen=True):
-    """The prompt of a session that begins, for the hop ``hop``: what of it does it hold already?
+    """A prefix cache lookup: asks ``hop`` how much of a new session's prompt it holds.
 
-    The ids travel to every hop, and not keys of them: a hop that counted on keys it was told would give one tenant's rows to
-    another for a wrong key. Whoever sees a residual could read the ids from it anyway.
+    Hops get the ids, not cache keys: a wrong key would leak one tenant's rows to another. A node that sees a residual could
+    recover the ids anyway.
     """
 
     KIND = "chain.open"
@@ -353,7 +353,7 @@ class Opened(_OfAttempt, frozen=True):
 
 
 ForEntry = Reply | Lost | Progress | Opened
-"""What hops tell the entry. A name of its own, because a union in the line is made again for every message."""
+"""Messages from hops to the entry. Named because an inline union is rebuilt for every message."""
 
 ChainMessage = Open | Opened | Step | Need | Fill | Reply | Lost | Ask | Progress | End
 

@@ -1,7 +1,7 @@
-"""The splice of a new route: who takes the place of hops that are lost, slow or leave. Pure.
+"""Failover: replaces lost, slow or draining hops of a route. Pure. Times are monotonic seconds.
 
-Owns what a replacement is (`Swap`) and how several become one (`chained`). It must not know why a hop is replaced, nor who was
-lost before: `detours` says whom to leave alone.
+`reroute` splices replacements into a route. `NodeFailures` and `HopLiveness` hold the evidence, `ReplacementPolicy` picks the
+nodes to avoid, and `DirectoryReplicas` finds replicas. `arriving` and `LoadingPace` track layers that are still loading.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus,
 
 
 class Replicas(Protocol):
-    """What the session may know of the room: the directory and the planner behind one model."""
+    """A session's view of the directory and the planner, for one model."""
 
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
         """Hops that cover exactly ``layers``."""
         ...
 
     def pending(self, layers: LayerRange) -> bool:
-        """True when somebody alive holds some of ``layers`` and is about to be proven."""
+        """True when a live node holds some of ``layers`` and is about to be proven."""
         ...
 
     def arith(self, node: NodeId) -> str: ...
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
-        """(epoch, generation): another one is another run of the node or its engine."""
+        """Return (epoch, generation), which changes when the node or its engine restarts."""
         ...
 
     def draining(self, node: NodeId) -> bool: ...
 
     def expected_s(self, route: Route, rows: int) -> float:
-        """What the members claim for ``rows`` rows through ``route``; 0 if they claim nothing."""
+        """Return the advertised time for ``rows`` rows through ``route``; 0 if unknown."""
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None: ...
@@ -57,7 +57,7 @@ class Swap:
 
 @dataclass(frozen=True, slots=True)
 class Rerouted:
-    """A new route and what changed, or what nobody holds."""
+    """A new route and its swaps, or the missing layers."""
 
     route: Route
     swaps: tuple[Swap, ...]
@@ -65,7 +65,7 @@ class Rerouted:
 
 
 def chained(before: tuple[Swap, ...], after: tuple[Swap, ...]) -> tuple[Swap, ...]:
-    """Both as the client sees them: a replacement that was replaced itself never counted."""
+    """Merge two series of swaps for the client, omitting intermediate replacements."""
     merged = list(before)
     for swap in after:
         at = next((i for i, old in enumerate(merged) if old.to == swap.source and old.layers == swap.layers), None)
@@ -111,7 +111,7 @@ def reroute(
 
 
 def _groups(route: Route, bad: Collection[NodeId]) -> Iterable[list[Hop]]:
-    """Neighbours with the same fate together, so that one replica may take the layers of several lost hops."""
+    """Group adjacent good or bad hops, so one replica can replace several lost hops."""
     group: list[Hop] = []
     for hop in route:
         if group and (hop.node_id in bad) != (group[0].node_id in bad):
@@ -138,18 +138,15 @@ def _cover(group: list[Hop], replicas: Replicas, tiers: list[Collection[NodeId]]
 
 
 # --- evidence of failure ----------------------------------------------------------------------------------------------
-# What an entry holds against the nodes of one request: who was lost, when and how often (`NodeFailures`), and who was heard
-# last (`HopLiveness`). Pure. Monotonic seconds.
-#
-# For one token a node is tried at most twice (once if it was silent or full), so two dead replicas do not play ping-pong. A
-# node that came back with another epoch or engine is forgiven.
+# A node is tried at most twice per token (once if silent or full), so two dead replicas cannot alternate for ever. A new epoch or
+# engine generation clears its record.
 
 PENALTY_S: Final = 30.0
 QUIET_S: Final = 0.45  # a watched node answers a PING every 0.25 s
-SILENCE_S: Final = 1.5  # silent that long is dead
+SILENCE_S: Final = 1.5  # a node silent this long is dead
 
 Stamp = tuple[int, int]
-"""(epoch, generation): another one is another run of the node or its engine."""
+"""(epoch, generation): changes when the node or its engine restarts."""
 
 
 @dataclass(slots=True)
@@ -161,12 +158,12 @@ class _Case:
 
     @property
     def hopeless(self) -> bool:
-        """Not worth another try for this token: each costs silence its 1.5 s, and the rest may have restarted once."""
+        """True if not worth a retry for this token. Each silence costs 1.5 s; other failures may be a single restart."""
         return self.times >= (1 if self.why in (LossReason.SILENT, LossReason.FULL) else 2)
 
 
 class NodeFailures:
-    """Who was lost or suspected while this request ran."""
+    """The nodes lost or suspected during one request."""
 
     def __init__(self, stamp: Callable[[NodeId], Stamp | None]) -> None:
         self._stamp = stamp
@@ -185,21 +182,21 @@ class NodeFailures:
         }
 
     def hopeless(self) -> set[NodeId]:
-        """Nodes that are not tried again for this token even if nobody else is left."""
+        """Return the nodes not to retry for this token, even as a last resort."""
         return {node for node, case in self._cases.items() if case.hopeless and case.stamp == self._stamp(node)}
 
     def full(self) -> set[NodeId]:
-        """Nodes of those that had no room."""
+        """Return the hopeless nodes that were full."""
         return {node for node in self.hopeless() if self._cases[node].why is LossReason.FULL}
 
     def forgive_full(self) -> None:
-        """Nodes that had no room may have some now."""
+        """Allow full nodes to be retried."""
         for case in self._cases.values():
             if case.why is LossReason.FULL:
                 case.times = 0
 
     def token(self, through: Iterable[NodeId]) -> None:
-        """A token came: the nodes it came through are forgiven, the others may be tried again if need be."""
+        """On a new token, clear the nodes it came through and reset the others' loss counts."""
         for node in through:
             self._cases.pop(node, None)
         for case in self._cases.values():
@@ -207,10 +204,10 @@ class NodeFailures:
 
 
 class HopLiveness:
-    """When each watched node was last heard. A node counts as heard when its watch begins.
+    """Failure detector for hops: when each watched node was last heard, or its watch began.
 
-    Silence is evidence of death only for a node that this one has heard before, or must reach itself (``direct``): a hop that
-    only its neighbour can reach is its neighbour's to report.
+    Silence means death only for a node that was heard before or must be reached from here (``direct``). Other hops are reported
+    by their neighbours.
     """
 
     def __init__(self, self_id: NodeId) -> None:
@@ -219,7 +216,7 @@ class HopLiveness:
         self._reached: set[NodeId] = set()
 
     def watch(self, node: NodeId, now: float, *, direct: bool) -> bool:
-        """Begin; False if it is watched already."""
+        """Start watching; return False if already watched."""
         if direct:
             self._reached.add(node)
         if node in self._heard:
@@ -228,23 +225,23 @@ class HopLiveness:
         return True
 
     def drop(self, node: NodeId) -> None:
-        """End."""
+        """Stop watching."""
         self._heard.pop(node, None)
         self._reached.discard(node)
 
     def heard(self, node: NodeId, at: float) -> None:
-        """Anything came from ``node``."""
+        """Record traffic from ``node``."""
         if node in self._heard:
             self._reached.add(node)
             self._heard[node] = max(at, self._heard[node])
 
     def excuse(self, now: float) -> None:
-        """This process itself was paused: nobody could be heard."""
+        """Reset all timers after this process was paused."""
         for node in self._heard:
             self._heard[node] = now
 
     def dead_at(self, node: NodeId) -> float:
-        """When silence becomes death."""
+        """Return when a silent ``node`` counts as dead."""
         if node == self._self or node not in self._reached:
             return math.inf
         return self._heard[node] + SILENCE_S
@@ -255,59 +252,54 @@ class HopLiveness:
 
 
 # --- choosing replacements --------------------------------------------------------------------------------------------
-# Who replaces whom: the choice an entry makes from its evidence. Pure.
+# `around` tries replacements for a lost hop in this order:
 #
-# Owns what is held against nodes (`NodeFailures`) and who was tried for the token that is waited for. It must not know steps or
-# timers; `session` decides when to ask.
-#
-# The order in which hops are tried for the layers of a lost one (`around`):
-#
-# 1. nobody who was lost or suspected in the last 30 s;
-# 2. anybody but who is bad right now: if everybody is penalised the penalty is ignored;
-# 3. if another hop reported the loss: somebody else in that hop's place, once, for it may be their link that broke;
-# 4. the lost node itself, if it was a broken link or a refusal: perhaps it has restarted.
+# 1. Nodes not lost or suspected in the last 30 s.
+# 2. Any node that is not bad right now, ignoring penalties.
+# 3. If another hop reported the loss, a replacement for that hop, once: only their link may be broken.
+# 4. The lost node itself, after a broken link or a refusal: it may have restarted.
 
 
 class ReplacementPolicy:
-    """Of one request."""
+    """Chooses replacements for one request from its failures and the nodes tried for this token. `session` decides when."""
 
     def __init__(self, self_id: NodeId, replicas: Replicas) -> None:
         self._self = self_id
         self._replicas = replicas
-        self._blame = NodeFailures(replicas.stamp)
+        self._failures = NodeFailures(replicas.stamp)
         self._tried: set[NodeId] = set()
         self._bypassed = False
 
     def lost(self, node: NodeId, why: LossReason, reporter: NodeId, now: float) -> None:
-        """``node`` is out. All requests of this entry hear of it, unless it only had no room."""
-        self._blame.add(node, why, now)
+        """Record a loss. Unless ``node`` was only full, penalise it for all requests of this entry."""
+        self._failures.add(node, why, now)
         if why is not LossReason.FULL:
             self._replicas.penalise(node, reporter=reporter, now=now)
 
     def came_through(self, nodes: Iterable[NodeId]) -> None:
-        """A token: ``nodes`` are forgiven."""
-        self._blame.token(nodes)
+        """Clear the failures of ``nodes``, which produced a token."""
+        self._failures.token(nodes)
 
     def next_token(self) -> None:
-        """Nobody has been tried for it."""
+        """Reset the nodes tried."""
         self._tried.clear()
         self._bypassed = False
 
     def forgive_full(self) -> None:
-        """Try those again that had no room."""
-        self._blame.forgive_full()
+        """Allow full nodes to be retried."""
+        self._failures.forgive_full()
 
     def full(self, route: Route, bad: Set[NodeId], now: float) -> bool:
-        """True when there would be a way around the ``bad`` if those that had no room had it."""
-        full = self._blame.full()
-        return bool(full) and not self._reroute(route, bad, "full", [self._blame.hopeless() - full], now).missing
+        """True if a route around ``bad`` would exist if the full nodes had room."""
+        full = self._failures.full()
+        return bool(full) and not self._reroute(route, bad, "full", [self._failures.hopeless() - full], now).missing
 
     def around(self, route: Route, bad: Set[NodeId], reason: str, reporter: NodeId, now: float) -> Rerouted:
-        """``route`` without the ``bad``, whom ``reporter`` could not reach."""
-        avoid, hopeless = bad | self._blame.avoid(now), self._blame.hopeless()
+        """Return ``route`` without the ``bad`` nodes, which ``reporter`` could not reach."""
+        avoid, hopeless = bad | self._failures.avoid(now), self._failures.hopeless()
         found = self._reroute(route, bad, reason, [avoid, bad | hopeless], now)
         another = reason == "reset" and reporter != self._self and reporter not in bad
-        if found.missing and another and not self._bypassed:  # two who cannot reach a node are right
+        if found.missing and another and not self._bypassed:  # a second report is believed
             self._bypassed = True
             instead = self._reroute(route, {reporter}, reason, [avoid | {reporter}], now)
             found = found if instead.missing else instead
@@ -316,19 +308,21 @@ class ReplacementPolicy:
         return found
 
     def beside(self, route: Route, slow: Set[NodeId], reason: str, now: float) -> Rerouted | None:
-        """A second route without the ``slow``, nobody of whom is tried again for this token; None if nobody can stand in. It may
-        go through who was lost, whom others may reach, and not through who had no room, which nobody gets."""
+        """Return a hedging route without the ``slow`` nodes, or None. They are not retried for this token.
+
+        The route may use lost nodes, which other hops may still reach, but never full ones.
+        """
         self._tried |= slow
         for node in slow:
-            self._blame.add(node, None, now)
-        tiers = [self._tried | self._blame.avoid(now), self._tried | self._blame.full()]
+            self._failures.add(node, None, now)
+        tiers = [self._tried | self._failures.avoid(now), self._tried | self._failures.full()]
         replaceable = {node for node in slow if not self._reroute(route, {node}, reason, tiers, now).missing}
         found = self._reroute(route, replaceable, reason, tiers, now) if replaceable else None
         return None if found is None or found.missing else found
 
     def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:
-        """A route for when the ``draining`` are gone; None if there is none."""
-        found = self._reroute(route, draining, "drain", [draining | self._blame.avoid(now), draining], now)
+        """Return a route without the ``draining`` nodes, or None."""
+        found = self._reroute(route, draining, "drain", [draining | self._failures.avoid(now), draining], now)
         return None if found.missing or not found.swaps else found
 
     def _reroute(
@@ -338,18 +332,18 @@ class ReplacementPolicy:
 
 
 # --- replicas from the directory --------------------------------------------------------------------------------------
-# What one request may know of the room: a planner and the newest directory, behind `recovery.Replicas`. Pure.
-#
-# Reads the directory anew at every question, because it changes while an answer runs. Remembers only the arithmetic of the
-# nodes that were on a route: a node that died may have left the directory by the time it is replaced.
+# Every call re-reads the directory, which changes during an answer. Only the arithmetic of routed nodes is cached: a dead node
+# may leave the directory before it is replaced.
 
 AGAIN_S: Final = 5.0  # when to ask again for layers of which no progress was seen
 LONGEST_S: Final = 60.0
 
 
 def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -> float | None:
-    """How far the ``missing`` layers are on their way, 0..1; None unless nodes take all of them, one alone or several together.
-    Layers that are loaded and not yet proven are at 1."""
+    """Return the loading progress of the ``missing`` layers, 0..1; None unless each is on its way to some node.
+
+    Loaded but unproven layers count as 1.
+    """
     coming = [
         (member.advert.offer.loading.layers, member.advert.offer.loading.progress)
         if member.advert.offer.loading is not None
@@ -383,7 +377,7 @@ def undecided(directory: Directory, spec: ModelSpec) -> bool:
 
 
 class LoadingPace:
-    """When it is worth asking again for layers that are being loaded, by how far they were when they were asked for before."""
+    """Estimates the retry delay for loading layers from their progress between requests."""
 
     def __init__(self) -> None:
         self._missing: tuple[LayerRange, ...] = ()
@@ -438,7 +432,7 @@ class DirectoryReplicas:
         return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
-        """True for a node that leaves, or that was found to compute nonsense."""
+        """True for a node that is draining or was found to compute wrong results."""
         member = self._directory().get(node)
         if member is None:
             return False

@@ -1,7 +1,6 @@
-"""The hop side of a node: carries out what `HopTable` decides. A trio shell.
+"""The hop side of a node: a trio shell that executes the effects of `HopTable`.
 
-Owns what waits for the engine and the hops' timer.
-Decisions are in `hops` and `hop`; streams are the courier's.
+Owns pending engine calls and the hops' timer. Decisions are in `hops` and `hop`, transport in `streams`.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any m
 
 
 class Relay:
-    """Serves this node's layers to sessions of any entry. ``forgotten`` hears of sessions
-    that are over here."""
+    """Serves this node's layers to any entry. ``forgotten`` is called when a session ends here."""
 
     def __init__(
         self,
@@ -43,7 +41,7 @@ class Relay:
         self._served = served
         self._forgotten = forgotten
         self._hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
-        self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # what ends the computations of a session
+        self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # cancel callbacks of pending engine calls
         self._effects: deque[HopEffect] = deque()
         self._carrying = False
         self._busy = trio.Event()
@@ -57,7 +55,7 @@ class Relay:
 
     @property
     def running(self) -> int:
-        """Those of them whose entry is there."""
+        """Sessions whose entry is alive."""
         return self._hops.running
 
     def serves(self, session: SessionId) -> bool:
@@ -87,7 +85,7 @@ class Relay:
             self._carry(self._hops.tick(trio.current_time()))
 
     def deliver(self, source: NodeId, message: ChainMessage) -> None:
-        """A message for a hop, or one that a hop passes on towards its entry."""
+        """Deliver a message to a hop, or forward it towards its entry."""
         if isinstance(message, ForEntry):
             entry = self._hops.entry_of(message.session)
             upstream = self._hops.upstream_of(message.session)
@@ -108,13 +106,13 @@ class Relay:
         self._busy.set()
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """The courier cannot reach ``node`` for ``session``."""
+        """`SessionStreams` cannot reach ``node`` for ``session``."""
         if node == self._hops.entry_of(session):
             self._hops.entry_gone(node, trio.current_time())
         self._carry(self._hops.unreachable(session, node, why, attempt))
 
     def _carry(self, effects: Iterable[HopEffect]) -> None:
-        """Effects in the order in which they were decided; those of an engine that answers at once come after."""
+        """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
         self._effects += effects
         if self._carrying:
             return
@@ -134,7 +132,7 @@ class Relay:
             case Compute():
                 self._submit(effect)
             case Begin() | ReadLog():
-                # Known from now on: the session may be over before the task has its first turn.
+                # Register now: the session may end before the task starts.
                 scope = trio.CancelScope()
                 self._stops.setdefault(effect.session, set()).add(scope.cancel)
                 self._nursery.start_soon(self._work, effect, scope)
@@ -179,7 +177,7 @@ class Relay:
         self._forgotten(session)
 
     async def _work(self, job: Begin | ReadLog, scope: trio.CancelScope) -> None:
-        """One question to the engine."""
+        """Make one engine call and settle it."""
         if scope.cancel_called:
             return
         with scope:
@@ -207,7 +205,7 @@ class Relay:
 
 
 def _trouble(error: MeshdError) -> Missing | RunFailed:
-    """What an engine's refusal means to a hop."""
+    """Map an engine error to a hop outcome."""
     if isinstance(error, NeedRows):
         return Missing(error.have)
     why = {Busy: LossReason.FULL, RangeNotHeld: LossReason.STALE, BadTensor: LossReason.ROWS}

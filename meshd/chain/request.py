@@ -1,7 +1,7 @@
-"""What a client of the chain asks for and what it gets: the contract between `api` and `chain`.
+"""Generation requests and their events: the contract between `api` and `chain`.
 
-Ids only: text, templates and stop strings are the API's business. The event stream is: `Started`, any number of `Tokens`,
-then exactly one `Finished`, or an exception from `meshd.errors`.
+Ids only: text, templates and stop strings belong to the API. The event stream is: `Started`, any number of `Tokens`, then exactly
+one `Finished`, or an exception from `meshd.errors`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 @dataclass(frozen=True, slots=True)
 class GenerationRequest:
-    """``forced`` are ids already received by the client (`resume`): taken as generated, never sent again, counted in
-    ``max_tokens``. ``pinned`` are node ids in order. A request with a ``deadline_s`` has no other limit; one without ends
-    after ``stall_s`` without progress, and rows of the prompt that were computed are progress. ``eos_ids`` end the answer."""
+    """A request to generate tokens.
+
+    ``forced`` are ids already received by the client (`resume`): taken as generated, never sent again, counted in ``max_tokens``.
+    ``pinned`` are node ids in order. A request with a ``deadline_s`` has no other limit; one without ends after ``stall_s``
+    without progress, and rows of the prompt that were computed are progress. ``eos_ids`` end the answer.
+    """
 
     prompt: tuple[int, ...]
     max_tokens: int
@@ -32,12 +35,12 @@ class GenerationRequest:
     deadline_s: float | None = None
     stall_s: float = 60.0
     tenant: str = ""
-    drafts: bool = True  # False: nothing is guessed; the answer is the same, only its speed is not
+    drafts: bool = True  # speculative decoding; changes the speed, never the answer
 
 
 @dataclass(frozen=True, slots=True)
 class HopReport:
-    """One stage of the route as it ran: mean per token. ``wire_ms`` is what the hop's time was not compute."""
+    """One hop's mean times per token. ``wire_ms`` is all time other than compute."""
 
     node_id: NodeId
     layers: LayerRange
@@ -69,7 +72,7 @@ class RouteUse:
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """``ttft_ms`` from the request's arrival; ``tokens_per_s`` over the tokens after the first, of a single one over all."""
+    """Request latency. ``ttft_ms`` counts from arrival. ``tokens_per_s`` excludes the first token unless it is the only one."""
 
     ttft_ms: float
     total_ms: float
@@ -96,7 +99,7 @@ class Tokens:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """``reason``: stop (an end token) or length. ``prompt_tokens`` and ``cached_tokens`` as usage reports them."""
+    """The final event. ``reason``: stop (an end token) or length. ``cached_tokens`` is as reported in usage."""
 
     reason: str
     route: tuple[HopReport, ...]

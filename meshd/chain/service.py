@@ -1,4 +1,4 @@
-"""The chain of one node: its entry, its relay and the courier between them and the rest of the room.
+"""The chain service of one node: its entry, its relay and their session streams.
 
 Composition and dispatch only. The daemon calls `run` in its nursery, hands inbound streams of kind ``chain.*`` to `handle`, and
 gives `generate` to the API.
@@ -94,27 +94,27 @@ class ChainService:
         return self._entry.generate(request)
 
     async def handle(self, node_id: NodeId, first: Message, stream: Stream) -> None:
-        """An inbound stream whose first message's kind starts with ``chain.``; returns when it is over."""
+        """Serve an inbound ``chain.*`` stream until it ends."""
         await self._streams.handle(node_id, first, stream)
 
     @property
     def in_flight(self) -> int:
-        """Requests of this node's own clients that run."""
+        """Running requests of this node's own clients."""
         return self._entry.in_flight
 
     @property
     def deaf(self) -> bool:
-        """True while requests wait for other nodes, and nobody is heard."""
+        """True while requests wait for several peers and all are silent."""
         return self._entry.deaf
 
     @property
     def sessions(self) -> int:
-        """Sessions that this node holds state for, whoever's they are."""
+        """Sessions of any entry with state at this node."""
         return self._relay.sessions
 
     @property
     def running(self) -> int:
-        """Those of them that somebody waits for: what a node that leaves lets finish."""
+        """Sessions whose entry is alive. A draining node lets them finish."""
         return self._relay.running
 
     @property
@@ -135,13 +135,13 @@ class ChainService:
             self._close_unless_served(message.session)
 
     def _is_stray(self, message: ChainMessage) -> bool:
-        """A step of a request of this node's own that is over, or was another run's: nobody waits for what comes of it."""
+        """True for a step of this node's own request that has ended or predates a restart."""
         return (
             isinstance(message, Step) and message.plan.entry == self._self and not self._entry.serves(message.session)
         )
 
     def _close_unless_served(self, session: SessionId) -> None:
-        """Nobody else will end its streams, once what was answered is out. They are the entry's as well as the hops'."""
+        """Flush and close a session's streams if neither the entry nor a hop uses them. Nothing else would."""
         if not (self._relay.serves(session) or self._entry.serves(session)):
             self._streams.close(session)
 

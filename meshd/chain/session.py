@@ -1,24 +1,24 @@
-"""The entry's side of one request: it owns the ids, the position, the route and every decision to change it. Pure.
+"""The entry's state machine for one request: ids, position, route, failover and hedging. Pure.
 
-Feed it messages and evidence, carry out the effects, call `tick` when `deadline` has come. It must not know sockets, clocks,
-text or how routes are found (`recovery.Replicas`).
+Feed it messages and evidence, execute the effects, and call `tick` at `deadline`. It is independent of sockets, clocks, text and
+route planning (`recovery.Replicas`).
 
 Invariants:
 
-* the first reply for a position is taken, whichever attempt it came through; no hop's state depends on a token before this
-  sends it on (drafts are marked as such), so late and doubled messages cannot do harm;
-* attempt numbers only grow; a route that won after another was started goes on under a new number;
-* slow is not dead: without progress for max(0.6 s, 8 x what was expected) another route is tried *beside* the one that runs,
-  at most two of them and never twice the same node for one token; a node is dead after 1.5 s of silence, a broken link or a
-  refusal at once. A node that leaves PINGs unanswered is hedged after 0.6 s whatever was expected;
-* a hop speaks of the latest attempt that reached it: an earlier one that is fallen back on, and of which a hop is not to be
-  reached from here, is sent anew, or nobody would ever say that it is lost;
-* progress is a reply, or a change in what a hop answers to `Ask` (a long replay is not a stall);
-* a request ends at its deadline; without one it ends when nothing was computed for `GenerationRequest.stall_s`. A step that
-  waits for an engine which works on other sessions is not stalled;
-* a pause of this process itself is nobody's silence;
-* drafts ride behind the last token of a plain step and count as sent nowhere; what they are worth is `StepBuilder.take`'s to say;
-* it ends with exactly one of Finish and Fail, and every node that was ever sent to is told `End`.
+* The first reply for a position wins, from any attempt. No hop's state depends on a token before the entry sends it (drafts are
+  marked), so late and duplicate messages are harmless.
+* Attempt numbers only grow. A route that wins after a later one started continues under a new number.
+* A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
+  hedges run, and no node is tried twice for one token.
+* A node is dead after 1.5 s of silence, or at once on a broken link or a refusal.
+* Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
+  number; otherwise its loss is never reported.
+* Progress is a reply or a changed answer to `Ask`, so a long replay is not a stall.
+* A request ends at its deadline or, without one, after `GenerationRequest.stall_s` without computation. Waiting for an engine
+  that works on other sessions is not a stall.
+* A pause of this process does not count as a peer's silence.
+* Drafts follow the last token of a plain step and never count as sent. `StepBuilder.take` verifies them.
+* The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
 Times are monotonic seconds.
 """
@@ -46,7 +46,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 MAX_LIVE: Final = 3  # attempts under way at once
 PENDING_S: Final = 1.0  # layers that are about to be proven are waited for
 RETRY_S: Final = 0.05
-PLACE_S: Final = 2.0  # longer than a hop takes to find out that a session's entry is silent, and to give its place away
+PLACE_S: Final = 2.0  # longer than a hop takes to free the slot of a session with a silent entry
 PLACE_AGAIN_S: Final = 0.4
 PREPARE_S: Final = 10.0
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
@@ -67,7 +67,7 @@ class _Prepared:
 
 @dataclass(frozen=True, slots=True)
 class _Stuck:
-    """No node can take the layers, but one is about to be proven, or may have a place soon."""
+    """A wait for layers whose node is about to be proven or may soon have a free slot."""
 
     bad: frozenset[NodeId]
     reason: str
@@ -76,7 +76,7 @@ class _Stuck:
 
 
 class Session:
-    """One request. Call `start` once, then anything."""
+    """One request. Call `start` first, once."""
 
     def __init__(
         self,
@@ -105,10 +105,10 @@ class Session:
         self._chunk_rows = chunk_rows
         # Penalties make every row's draw depend on the tokens before it, which a window's rows cannot know.
         self._drafts = None if request.sampling.needs_history else drafts
-        self._stepper = StepBuilder(session, self_id, request, digest, num_layers)
-        self._detours = ReplacementPolicy(self_id, replicas)
-        self._pulse = HopLiveness(self_id)
-        self._tally = HopTimings()
+        self._steps = StepBuilder(session, self_id, request, digest, num_layers)
+        self._replacements = ReplacementPolicy(self_id, replicas)
+        self._liveness = HopLiveness(self_id)
+        self._timings = HopTimings()
         self._tickets: dict[NodeId, int] = {}
         self._ticket = 0
         self._touched: dict[NodeId, None] = {}
@@ -117,18 +117,18 @@ class Session:
         self._current = Attempt(0, route, 0, now, dead=True)
         self._acked = 0
         self._resent = False
-        self._refused: set[NodeId] = set()  # not to be reached from here: what is their neighbour's word?
+        self._refused: set[NodeId] = set()  # unreachable from here; awaiting their neighbour's report
         self._prepared: _Prepared | None = None
         self._prepare_at = now
         self._stuck: _Stuck | None = None
-        self._place_by = math.inf  # nodes without a place for the token that is waited for are asked again until then
+        self._place_by = math.inf  # full nodes are retried for this token until then
         self._opening: PrefixLookup | None = None
         self._warm: frozenset[tuple[NodeId, LayerRange]] = frozenset()
         self._expires = math.inf if request.deadline_s is None else now + request.deadline_s
         self._computed_at = now  # when something was last computed for this request
         self._computed_on: Route = ()  # where the exit computed the most
-        self._began = now  # when the token that is waited for was first asked for
-        self._patience = HedgeTimer(now)
+        self._began = now  # when the pending token was first requested
+        self._hedge_timer = HedgeTimer(now)
         self._due = math.inf
 
     # --- what the shell calls -----------------------------------------------------------------------------------------
@@ -140,18 +140,18 @@ class Session:
 
     @property
     def nodes(self) -> frozenset[NodeId]:
-        """Whoever any attempt that was not given up goes through."""
+        """The nodes of all live attempts."""
         return frozenset(node for attempt in self._attempts.values() if not attempt.dead for node in attempt.nodes)
 
     @property
     def ids(self) -> list[int]:
         """Prompt and answer so far."""
-        return self._stepper.ids
+        return self._steps.ids
 
     @property
     def unfinished(self) -> Route:
         """The route that computed a part of the prompt, while no token came of it; else ()."""
-        return self._computed_on if self._acked < self._stepper.prompt_len else ()
+        return self._computed_on if self._acked < self._steps.prompt_len else ()
 
     @property
     def attempts(self) -> int:
@@ -160,19 +160,19 @@ class Session:
 
     def report(self) -> tuple[HopReport, ...]:
         """Means per hop of the route that runs."""
-        hops = self._tally.report(self._current.route)
+        hops = self._timings.report(self._current.route)
         return tuple(
             replace(hop, cached_tokens=self.cached) if (hop.node_id, hop.layers) in self._warm else hop for hop in hops
         )
 
     def start(self, now: float) -> list[Effect]:
         """Send the first steps."""
-        if self._stepper.finished:
-            return self._done(self._stepper.finished)
+        if self._steps.finished:
+            return self._done(self._steps.finished)
         route = self._current.route
-        self._patience.row_s = self._replicas.expected_s(route, 64) / 64.0
-        self._patience.step_s = self._replicas.expected_s(route, 1)
-        if self._stepper.prompt_len < ASKED_TOKENS or not self._request.sticky:
+        self._hedge_timer.row_s = self._replicas.expected_s(route, 64) / 64.0
+        self._hedge_timer.step_s = self._replicas.expected_s(route, 1)
+        if self._steps.prompt_len < ASKED_TOKENS or not self._request.sticky:
             return self._begin(route, (), now)
         return self._open(route, now)
 
@@ -180,7 +180,7 @@ class Session:
         """A message from a hop."""
         if self.over:
             return []
-        self._pulse.heard(source, now)
+        self._liveness.heard(source, now)
         match message:
             case Reply():
                 effects = self._reply(message, now)
@@ -199,20 +199,20 @@ class Session:
     def unreachable(
         self, node: NodeId, why: LossReason, now: float, *, ticket: int = 0, attempt: int = 0
     ) -> list[Effect]:
-        """The link to ``node`` broke or could not be made: a watch (``ticket``) or a step (``attempt``) says so."""
+        """Handle a failed link to ``node``, reported by a watch (``ticket``) or a step (``attempt``)."""
         if self.over or (ticket and self._tickets.get(node) != ticket):
             return []
         if attempt and (attempt not in self._attempts or self._attempts[attempt].dead):
             return []
         if why is LossReason.REFUSED and node != self.route[0].node_id:
-            # Perhaps only this node cannot reach it: its neighbour will say. Try another beside it meanwhile.
+            # It may be unreachable only from here. Hedge until its neighbour reports.
             self._refused.add(node)
             return self._hedge({node} & self._current.nodes, "reset", now)
         return self._lose({node}, why, self._self, now)
 
     def heard(self, node: NodeId, at: float) -> None:
         """The link to ``node`` carried something at ``at``."""
-        self._pulse.heard(node, at)
+        self._liveness.heard(node, at)
 
     def stop(self) -> list[Effect]:
         """The client has what it wants (a stop string): finish as an end token would."""
@@ -226,28 +226,28 @@ class Session:
         return list(self._ends(self._touched))
 
     def tick(self, now: float) -> list[Effect]:
-        """What time alone decides."""
+        """Handle timeouts."""
         if self.over:
             return []
         if now >= self._due + PAUSED_S:
-            self._pulse.excuse(now)
+            self._liveness.excuse(now)
             self._progress(now)
         if now >= self._ends_at:
             return self._fail(DeadlineExceeded(self._lateness(now)))
         if self._stuck:
             return self._retry(self._stuck, now)
-        dead = {node for node in self._live_nodes() if now >= self._pulse.dead_at(node)}
+        dead = {node for node in self._live_nodes() if now >= self._liveness.dead_at(node)}
         if dead:
             return self._lose(dead, LossReason.SILENT, self._self, now)
         if self._opening and now >= self._opening.until:
             return self._begin_warm(self._opening, now)
         effects: list[Effect] = []
-        if now >= self._patience.ask_at:
+        if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
-            quiet = {node for node in self._current.nodes if self._pulse.quiet(node, now)}
-            if quiet and now >= self._patience.progress_at + HEDGE_S:
+            quiet = {node for node in self._current.nodes if self._liveness.quiet(node, now)}
+            if quiet and now >= self._hedge_timer.progress_at + HEDGE_S:
                 effects += self._hedge(quiet, "silent", now)
-        if now >= self._patience.hedge_at:
+        if now >= self._hedge_timer.hedge_at:
             effects += self._suspect(now)
         return effects
 
@@ -257,13 +257,13 @@ class Session:
         return self._due
 
     def due(self) -> float:
-        """As `deadline`, for who does not wait: whether a wait that began earlier has become too long."""
+        """Return `deadline` without recording it, to check whether a running wait must be shortened."""
         due = self._ends_at
         if self._stuck:
             return min(due, self._stuck.again_at)
-        silent = min((self._pulse.dead_at(node) for node in self._live_nodes()), default=math.inf)
+        silent = min((self._liveness.dead_at(node) for node in self._live_nodes()), default=math.inf)
         opening = self._opening.until if self._opening else math.inf
-        return min(due, silent, opening, self._patience.ask_at, self._patience.hedge_at)
+        return min(due, silent, opening, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -274,11 +274,11 @@ class Session:
             return []
         attempt = self._attempts.get(reply.attempt)
         if reply.end - len(reply.guess) > len(self.ids):
-            return []  # nobody can have computed what was not sent
+            return []  # covers rows that were never sent
         if attempt is None and not any(choice.position == len(self.ids) for choice in reply.choices):
             return []
-        taken = self._stepper.take(reply)
-        confirmed = self._stepper.confirmed(reply)
+        taken = self._steps.take(reply)
+        confirmed = self._steps.confirmed(reply)
         if confirmed > self._acked:
             self._acked = confirmed
             self._computed_at = now
@@ -293,10 +293,10 @@ class Session:
         return self._take(taken, attempt, reply, now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
-        """Hop 0 lacks ids."""
+        """Send hop 0 its missing ids."""
         if need.origin is not None or need.upto > len(self.ids):
             return []
-        return [Send(source, fill) for fill in self._stepper.fill(need)]
+        return [Send(source, fill) for fill in self._steps.fill(need)]
 
     def _lost(self, lost: Lost, source: NodeId, now: float) -> list[Effect]:
         attempt = self._attempts.get(lost.attempt)
@@ -331,14 +331,14 @@ class Session:
         self._computed_at = now
         if attempt is not None and not attempt.dead:
             effects += self._adopt(attempt, reply, len(taken), now)
-        if self._stepper.finished:
-            return effects + self._done(self._stepper.finished)
+        if self._steps.finished:
+            return effects + self._done(self._steps.finished)
         self._began = now
-        self._detours.next_token()
+        self._replacements.next_token()
         self._place_by = math.inf
         self._resent = False
         self._refused.clear()
-        self._patience.token()
+        self._hedge_timer.token()
         self._progress(now)
         return effects + self._onward(now)
 
@@ -353,7 +353,7 @@ class Session:
         losers = {node for one in self._attempts.values() for node in one.nodes} - winner.nodes
         losers -= {hop.node_id for hop in self._prepared.route} if self._prepared else set()
         effects += self._ends(sorted(losers))
-        if winner.number < max(self._attempts):  # hops that have seen a later one take no step of this any more
+        if winner.number < max(self._attempts):  # hops that saw a later attempt ignore this number
             self._number += 1
             winner = Attempt(self._number, winner.route, len(self.ids) - 1, now, windows=winner.windows)
         winner.swaps = ()
@@ -361,7 +361,7 @@ class Session:
         self._current = winner
         self._attempts = {winner.number: winner}
         self._stuck = None
-        self._detours.came_through(winner.nodes)
+        self._replacements.came_through(winner.nodes)
         return effects
 
     def _recovery(self, swap: Swap, winner: Attempt, reply: Reply, now: float) -> Recovery:
@@ -373,14 +373,14 @@ class Session:
         return Recovery(swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact)
 
     def _learn(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> None:
-        """What a step costs, for the next judgement of slowness and of drafts."""
+        """Update the step costs used for hedging and speculative decoding."""
         elapsed = now - winner.began
-        self._tally.add(winner.route, reply.trail, elapsed * 1000.0, tokens)
+        self._timings.add(winner.route, reply.trail, elapsed * 1000.0, tokens)
         winner.windows = len(reply.trail) == len(winner.route) and all(trace.windows for trace in reply.trail)
-        if self._acked <= self._stepper.prompt_len + len(self._request.forced):  # the prompt's own pass
-            self._patience.learn_prompt(elapsed, self._acked - self.cached)
+        if self._acked <= self._steps.prompt_len + len(self._request.forced):  # the prompt's own pass
+            self._hedge_timer.learn_prompt(elapsed, self._acked - self.cached)
         elif not winner.replayed and not winner.swaps:
-            self._patience.learn_step(elapsed)
+            self._hedge_timer.learn_step(elapsed)
             if self._drafts is not None:
                 self._drafts.learn(len(reply.guess), elapsed, sum(trace.compute_ms for trace in reply.trail) / 1000.0)
 
@@ -396,28 +396,28 @@ class Session:
         nodes = list(nodes)
         for node in nodes:
             self._touched.pop(node, None)
-            self._pulse.drop(node)
+            self._liveness.drop(node)
             self._tickets.pop(node, None)
         return [Send(node, End(self.session, self._number)) for node in nodes]
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     def _open(self, route: Route, now: float) -> list[Effect]:
-        """Ask every hop at once what it keeps of the prompt: what all of them have is neither sent nor computed."""
+        """Query all hops' prefix caches at once. The common prefix is neither sent nor computed."""
         self._number += 1
-        self._opening = PrefixLookup(route, now, self._patience.row_s * self._stepper.prompt_len)
+        self._opening = PrefixLookup(route, now, self._hedge_timer.row_s * self._steps.prompt_len)
         self._progress(now)
-        asks = [Send(hop.node_id, self._stepper.open(self._number, hop, self._request.tenant)) for hop in route]
+        asks = [Send(hop.node_id, self._steps.open(self._number, hop, self._request.tenant)) for hop in route]
         return [*self._watch(route, now), *asks]
 
     def _opened(self, opened: Opened, source: NodeId, now: float) -> list[Effect]:
-        kept_tokens = min(opened.have, self._stepper.prompt_len - 1)
+        kept_tokens = min(opened.have, self._steps.prompt_len - 1)
         if self._opening is None or not self._opening.heard((source, opened.layers), kept_tokens):
             return []
         return self._begin_warm(self._opening, now)
 
     def _begin_warm(self, opening: PrefixLookup, now: float) -> list[Effect]:
-        """What every hop has counts as computed; a newcomer that has less is filled as always."""
+        """Start after the common cached prefix. A replacement that has less is filled as usual."""
         self.cached = self._acked = opening.cached_tokens
         self._warm = frozenset(opening.places)
         return self._begin(self._current.route, (), now)
@@ -435,7 +435,7 @@ class Session:
         effects: list[Effect] = []
         for hop in route:
             self._touched[hop.node_id] = None
-            if self._pulse.watch(hop.node_id, now, direct=hop is route[0]):
+            if self._liveness.watch(hop.node_id, now, direct=hop is route[0]):
                 self._ticket += 1
                 self._tickets[hop.node_id] = self._ticket
                 effects.append(Watch(hop.node_id, self._ticket))
@@ -449,7 +449,7 @@ class Session:
         while attempt.sent < len(self.ids) and attempt.sent < self._acked + WINDOW_ROWS:
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
             guess = self._guess(attempt)
-            step = self._stepper.step(
+            step = self._steps.step(
                 attempt.number, attempt.route, attempt.sent, n, min(LONGEST_S, self._expires - now), guess=guess
             )
             attempt.sent += n
@@ -458,16 +458,16 @@ class Session:
         return effects
 
     def _guess(self, attempt: Attempt) -> tuple[int, ...]:
-        """Drafts for a plain step over hops that have said that they can."""
-        plain = attempt.sent == len(self.ids) - 1 and attempt.sent >= self._stepper.prompt_len
+        """Return drafts for a plain step, if every hop supports them."""
+        plain = attempt.sent == len(self.ids) - 1 and attempt.sent >= self._steps.prompt_len
         if self._drafts is None or not plain or not attempt.windows:
             return ()
-        guess = self._drafts.propose(self.ids, min(MAX_DRAFTS, self._stepper.left - 1))
+        guess = self._drafts.propose(self.ids, min(MAX_DRAFTS, self._steps.left - 1))
         self.drafted += len(guess)
         return guess
 
     def _onward(self, now: float) -> list[Effect]:
-        """The next token: over the prepared route if that is ready."""
+        """Request the next token, over the prepared route if it is ready."""
         prepared = self._prepared
         if prepared and (now >= prepared.until or prepared.ready):
             self._prepared = None
@@ -482,24 +482,24 @@ class Session:
         return effects
 
     def _prepare(self, draining: set[NodeId], now: float) -> list[Effect]:
-        """Have newcomers filled while the old route runs."""
+        """Fill the replacements while the old route runs."""
         self._prepare_at = now + 1.0
-        found = self._detours.before(self.route, draining, now)
+        found = self._replacements.before(self.route, draining, now)
         if found is None:
             return []
         self._number += 1
         self._prepared = _Prepared(self._number, found.route, found.swaps, now + PREPARE_S)
-        step = self._stepper.step(self._number, found.route, self._acked, 0, PREPARE_S)
+        step = self._steps.step(self._number, found.route, self._acked, 0, PREPARE_S)
         return [*self._watch(found.route, now), Send(found.route[0].node_id, step)]
 
     # --- trouble ------------------------------------------------------------------------------------------------------
 
     def _lose(self, nodes: set[NodeId], why: LossReason, reporter: NodeId, now: float) -> list[Effect]:
-        """``nodes`` are out of every attempt that they were in."""
+        """Mark all attempts through ``nodes`` dead; fail over if needed."""
         self._opening = None
         for node in nodes:
-            self._detours.lost(node, why, reporter, now)
-            self._pulse.drop(node)
+            self._replacements.lost(node, why, reporter, now)
+            self._liveness.drop(node)
             self._tickets.pop(node, None)
         for attempt in self._attempts.values():
             attempt.dead = attempt.dead or bool(attempt.nodes & nodes)
@@ -513,20 +513,20 @@ class Session:
         return self._replace(bad, _REASONS[why], reporter, now)
 
     def _replace(self, bad: frozenset[NodeId], reason: str, reporter: NodeId, now: float) -> list[Effect]:
-        found = self._detours.around(self.route, bad, reason, reporter, now)
+        found = self._replacements.around(self.route, bad, reason, reporter, now)
         if not found.missing:
             begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._acked)
             return [Failover(found.swaps, found.route, hedge=False), *begun]
         older = [attempt for attempt in self._attempts.values() if not attempt.dead]
-        if older:  # a slow route still runs: better late than never
+        if older:  # fall back to a slow route that still runs
             self._current = older[-1]
             self._progress(now)
-            # A hop that has taken up a later attempt says no more of this one: where a loss is likely it is asked anew.
+            # Hops that saw a later attempt no longer report on this one. Re-send it if a loss is likely.
             return self._again(now) if self._current.nodes & self._refused else []
         if any(self._replicas.pending(layers) for layers in found.missing):
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
-        if self._detours.full(self.route, bad, now):
+        if self._replacements.full(self.route, bad, now):
             self._place_by = min(self._place_by, now + PLACE_S)
             if now + PLACE_AGAIN_S <= self._place_by:
                 self._stuck = _Stuck(bad, reason, self._place_by, now + PLACE_AGAIN_S)
@@ -537,8 +537,8 @@ class Session:
         """Try again to find the layers that are about to be proven."""
         if now < stuck.again_at:
             return []
-        self._detours.forgive_full()
-        found = self._detours.around(self.route, stuck.bad, stuck.reason, self._self, now)
+        self._replacements.forgive_full()
+        found = self._replacements.around(self.route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             self._stuck = None
             begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._acked)
@@ -551,12 +551,12 @@ class Session:
     def _unavailable(
         self, missing: tuple[LayerRange, ...], bad: frozenset[NodeId], now: float, *, pending: bool
     ) -> MeshdError:
-        if self._detours.full(self.route, bad, now):
+        if self._replacements.full(self.route, bad, now):
             return Busy(f"no room for another session at layers {', '.join(map(str, missing))}")
         return StageUnavailable(list(missing), pending=pending)
 
     def _ask(self, now: float) -> list[Effect]:
-        self._patience.asked(now)
+        self._hedge_timer.asked(now)
         return [
             Send(node, Ask(self.session, attempt.number, seq))
             for attempt in self._attempts.values()
@@ -565,25 +565,25 @@ class Session:
         ]
 
     def _suspect(self, now: float) -> list[Effect]:
-        """Nothing has moved for too long: who holds it up?"""
-        self._patience.suspected(now, self._rows_ahead(), self._remaining_s(now))
+        """Find the hop that causes a stall, then hedge or re-send."""
+        self._hedge_timer.suspected(now, self._rows_ahead(), self._remaining_s(now))
         if self._current.dead:
             return []
-        quiet = {node for node in self._current.nodes if self._pulse.quiet(node, now)}
+        quiet = {node for node in self._current.nodes if self._liveness.quiet(node, now)}
         if quiet:
             return self._hedge(quiet, "silent", now)
         hop, before = self._current.held_up()
         if hop is None:
             return self._again(now)
         phase = self._current.phase(hop)
-        if phase is Phase.NEEDING and self._patience.first:
+        if phase is Phase.NEEDING and self._hedge_timer.first:
             return []  # it repeats its Need by itself
         if phase in (Phase.UNSEEN, Phase.NEEDING):
             return self._bridge(before, hop, now)
         return self._hedge({hop.node_id}, "slow", now)
 
     def _bridge(self, before: Hop | None, hop: Hop, now: float) -> list[Effect]:
-        """``hop`` waits for what the hop before it has sent: a message was lost once, or their link is broken."""
+        """Handle rows that never reached ``hop``: re-send once (lost message), then hedge (broken link)."""
         if self._resent:
             around = self._hedge({hop.node_id}, "slow", now)
             if not around and before is not None:
@@ -594,7 +594,7 @@ class Session:
         return self._again(now)
 
     def _again(self, now: float) -> list[Effect]:
-        """A message was lost on the way: the same route, the same step, a new attempt."""
+        """Re-send a lost step over the same route as a new attempt."""
         old = self._current
         old.dead = True
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
@@ -603,7 +603,7 @@ class Session:
         live = [attempt for attempt in self._attempts.values() if not attempt.dead]
         if self._current.dead or not slow or len(live) >= MAX_LIVE:
             return []
-        found = self._detours.beside(self.route, slow, reason, now)
+        found = self._replacements.beside(self.route, slow, reason, now)
         if found is None:
             return []
         self.hedges += 1
@@ -613,7 +613,7 @@ class Session:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def _progress(self, now: float) -> None:
-        self._patience.progressed(now, self._rows_ahead(), self._remaining_s(now))
+        self._hedge_timer.progressed(now, self._rows_ahead(), self._remaining_s(now))
 
     def _rows_ahead(self) -> int:
         """Rows under way or to be replayed, beside the one of a plain step."""
@@ -636,7 +636,7 @@ class Session:
         waiting = f"waiting for layers {where.layers} at node {where.node_id[:8]}"
         if now < self._expires:
             return f"no progress for {now - self._computed_at:.1f} s: {waiting}"
-        told = len(self.ids) - self._stepper.prompt_len
+        told = len(self.ids) - self._steps.prompt_len
         return f"the request's deadline came after {told} of {self._request.max_tokens} tokens: {waiting}"
 
 

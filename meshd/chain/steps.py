@@ -1,7 +1,7 @@
-"""The routes an entry is trying at once, and the cutting of a request into steps. Pure.
+"""A request's attempts, its steps (chunked prefill) and its prefix cache lookup. Pure.
 
-An `Attempt` is one route with what was sent over it. Steps of a prompt are chunks on a fixed grid, several under way at a time,
-so that all stages work; a later attempt sends again from what the exit has acknowledged. Positions are absolute.
+An `Attempt` is one route and what was sent over it. A prompt is chunked on a fixed grid and pipelined to keep all stages busy. A
+later attempt re-sends from the exit's last acknowledgement. Positions are absolute.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from meshd.inference.engine import Choice
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
-RESERVE_TOKENS: Final = 256  # a session's room grows by this much
+RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 
 
 @dataclass(slots=True)
 class Attempt:
     """One route. ``unacked`` are the steps under way as (seq, end); ``swaps`` are what it replaced since the last token.
 
-    ``sent`` and ends do not count drafts. ``windows``: every hop of it has said that drafts change nothing there.
+    ``sent`` and ends do not count drafts. ``windows``: every hop reported that drafts do not change its results.
     """
 
     number: int
@@ -55,11 +55,11 @@ class Attempt:
             self.reports.clear()
 
     def oldest(self) -> int | None:
-        """The seq of the step that is waited for."""
+        """Return the seq of the oldest unacknowledged step."""
         return self.unacked[0][0] if self.unacked else None
 
     def phase(self, hop: Hop) -> Phase | None:
-        """What ``hop`` has said of that step; None if its node has said nothing at all."""
+        """Return the oldest step's phase at ``hop``; None if its node has not reported."""
         report = self.reports.get((hop.node_id, hop.layers))
         if report is None:
             silent = not any(node == hop.node_id for node, _ in self.reports)
@@ -67,7 +67,7 @@ class Attempt:
         return report.phase
 
     def held_up(self) -> tuple[Hop | None, Hop | None]:
-        """The first hop that has not sent that step on, and the one before it."""
+        """Return the first hop that has not forwarded the oldest step, and its predecessor."""
         before: Hop | None = None
         for hop in self.route:
             if self.phase(hop) is not Phase.SENT:
@@ -108,7 +108,7 @@ class StepBuilder:
         return "" if self.left > 0 else "length"
 
     def open(self, attempt: int, hop: Hop, tenant: str) -> Open:
-        """Ask ``hop`` what it keeps of the prompt. What it is told of the tenant is enough to tell tenants apart."""
+        """Build the prefix cache lookup for ``hop``. Only a hash of the tenant is sent."""
         ids = pack_ids(self.ids[: self.prompt_len])
         who = hashlib.sha256(tenant.encode()).hexdigest()
         return Open(self.session, attempt, hop, self.digest, who, self._reserve(self.prompt_len), ids)
@@ -122,8 +122,10 @@ class StepBuilder:
         ]
 
     def take(self, reply: Reply) -> list[Choice]:
-        """The reply's tokens that continue the answer are taken into the ids. A token counts if every guess before it came
-        true, whatever else has been taken since."""
+        """Append and return the reply's tokens that continue the answer.
+
+        A token counts if all drafts before it were right, whatever was accepted since.
+        """
         drawn = {choice.position: choice for choice in reply.choices}
         taken = []
         while not self.finished and self.confirmed(reply) >= min(len(self.ids), reply.end):
@@ -146,8 +148,8 @@ class StepBuilder:
     def step(
         self, attempt: int, route: Route, start: int, n: int, remaining_s: float, *, guess: tuple[int, ...] = ()
     ) -> Step:
-        """The next step: ids ``[start, start + n)`` over ``route`` and, behind the last known one, guesses. From the last known
-        id on, each row draws a token."""
+        """Build the next step: ids ``[start, start + n)``, then the drafts. Each row from the last known id on samples a
+        token."""
         self._seq += 1
         ids = [*self.ids[start : start + n], *guess]
         emit = 1 + len(guess) if n and start + n == len(self.ids) else 0
@@ -197,27 +199,26 @@ def pack_ids(ids: list[int]) -> bytes:
 
 
 # --- prefix lookup ----------------------------------------------------------------------------------------------------
-# What hops keep of a prompt: those of a first route are asked at once, and it is used as far as every one of them has it. The
-# route of a prompt that was not finished is remembered, so that the next try finds what was computed. Pure.
+# All hops of the first route are queried at once, and their common cached prefix is used. The route of an unfinished prompt is
+# remembered, so a retry finds the computed part.
 
-ASKED_TOKENS: Final = 64  # shorter prompts are computed in the time it takes to ask who keeps them
-OPEN_S: Final = 0.25  # a hop that has not answered by then keeps nothing
-WORTH: Final = 0.5  # of the time that the prompt takes is worth waiting for an engine that is busy
+ASKED_TOKENS: Final = 64  # shorter prompts are computed in the time a lookup takes
+OPEN_S: Final = 0.25  # a later answer counts as a cache miss
+WORTH: Final = 0.5  # share of the prefill time to wait for a busy engine
 LONGEST_S: Final = 15.0  # more than any chunk takes
 MAX_UNFINISHED: Final = 256
 Place = tuple[NodeId, LayerRange]
 
 
 class PrefixLookup:
-    """Waits until ``until`` (monotonic seconds) for an answer of every place of the route, of which the prompt should take
-    ``prompt_s``."""
+    """Collects the hops' prefix cache answers until ``until`` (monotonic seconds). ``prompt_s`` is the expected prefill time."""
 
     def __init__(self, route: Route, now: float, prompt_s: float) -> None:
         self.until = now + min(LONGEST_S, max(OPEN_S, WORTH * prompt_s))
         self._kept: dict[Place, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
 
     def heard(self, place: Place, kept_tokens: int) -> bool:
-        """One has answered; whether that was the last. Whoever was not asked is not heard."""
+        """Record an answer; return True if it was the last. Ignores unsolicited ones."""
         if place not in self._kept:
             return False
         self._kept[place] = kept_tokens
@@ -230,13 +231,12 @@ class PrefixLookup:
 
     @property
     def places(self) -> Iterable[Place]:
-        """Who was asked."""
+        """The queried hops."""
         return self._kept
 
 
 class Unfinished:
-    """The routes that hold beginnings of prompts whose answers never began. A prompt is known by its hash: of two that share one,
-    the second goes over a route that is no better for it than another."""
+    """Routes that hold partly computed prompts, by prompt hash. A collision only picks a route without a cache benefit."""
 
     def __init__(self) -> None:
         self._routes: OrderedDict[int, Route] = OrderedDict()

@@ -1,13 +1,11 @@
-"""Brings chain messages to other nodes: one stream per (session, peer), both ways, opened by whoever speaks first.
+"""Transport of chain messages: one bidirectional stream per (session, peer), opened by the first sender.
 
-Owns streams and the order of messages on them; `send` never waits: what an open stream takes at once goes at once, the rest
-queues for a task of the stream's own. A big step (a prompt's chunk, a fill) goes on the pair's bulk connection, on a stream of
-its own. A stream that breaks is forgotten, so that the next message dials anew, and reported once for each attempt that a message
-under way or waiting was of. It must not know what messages mean, beyond where they belong.
+Owns the streams and their message order, and reads only a message's address. `send` never blocks: under backpressure, messages
+queue for the stream's writer task. Large steps and fills use a separate stream on the bulk connection. A broken stream is
+dropped, so the next message redials. It is reported once per attempt with a message in flight or queued.
 
-A message that cannot reach the entry directly is given to ``via``, which passes it on. Messages to this node itself are queued,
-so that a core is never entered while its effects are carried out; what a message from a peer makes this node tell itself is
-delivered right after it.
+A message that cannot reach the entry directly is forwarded through ``via``. Loopback messages are queued, so a core is never
+re-entered while its effects run. Those caused by a peer's message are delivered right after it.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from meshd.errors import BadFrame, LinkLost, MeshdError
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
-BULK_ROWS: Final = 16  # more rows than this travel beside the small messages, not among them
+BULK_ROWS: Final = 16  # messages with more rows use the bulk connection
 OUTBOX: Final = 128
 LOCAL: Final = 4096
 _WITH_ROWS: Final = (Step, Fill)
@@ -52,7 +50,7 @@ class _Outbox:
 
 
 class SessionStreams:
-    """``deliver`` gets every message for this node; ``lost`` hears of peers that cannot be reached."""
+    """The streams of all sessions. ``deliver`` gets inbound messages; ``lost`` gets unreachable peers."""
 
     def __init__(self, self_id: NodeId, links: Links, *, deliver: Deliver, lost: Report) -> None:
         self._self = self_id
@@ -61,8 +59,8 @@ class SessionStreams:
         self._lost = lost
         self._outboxes: dict[_Place, _Outbox] = {}
         self._inbound: dict[SessionId, set[trio.CancelScope]] = {}
-        self._local: deque[ChainMessage] = deque()  # for this node itself
-        self._local_waits = trio.lowlevel.ParkingLot()  # `run`, while there is nothing for this node itself
+        self._local: deque[ChainMessage] = deque()  # loopback queue
+        self._local_waits = trio.lowlevel.ParkingLot()  # `run` parks here while that is empty
         self._delivering = False
         self._nursery: trio.Nursery | None = None
 
@@ -90,7 +88,7 @@ class SessionStreams:
                 await self._local_waits.park()
 
     def send(self, to: NodeId, message: ChainMessage, via: NodeId | None = None) -> None:
-        """Queue ``message``; what becomes of it is reported, never raised."""
+        """Queue ``message``. Failures go to ``lost`` and are never raised."""
         if to == self._self:
             self._send_local(message)
             return
@@ -111,7 +109,7 @@ class SessionStreams:
             self._lost(message.session, to, LossReason.SILENT, message.attempt)
 
     def close(self, session: SessionId) -> None:
-        """The session is over here: what is queued still goes out, then its streams end."""
+        """Flush and close the session's streams."""
         for place in [place for place in self._outboxes if place[0] == session]:
             self._outboxes.pop(place).put.close()
         for scope in self._inbound.pop(session, ()):
@@ -155,13 +153,13 @@ class SessionStreams:
             self._local_waits.unpark()
 
     def _deliver_from(self, source: NodeId, message: ChainMessage) -> None:
-        """A peer's message, and what it made this node tell itself."""
+        """Deliver a peer's message and the loopback messages it causes."""
         self.at_once(lambda: self._deliver(source, message))
 
     def at_once(self, act: Callable[[], None]) -> None:
-        """Do what may make this node tell itself something, and deliver that without a task's turn between."""
+        """Call ``act``, then deliver its loopback messages without a task switch."""
         if self._delivering:
-            act()  # whoever delivers goes on with what this adds
+            act()  # the outer call handles what this queues
             return
         self._delivering = True
         try:
@@ -173,7 +171,7 @@ class SessionStreams:
                 self._local_waits.unpark()
 
     def _deliver_local(self) -> None:
-        """What waits now; what that leads to has its turn later, so that others have theirs between."""
+        """Deliver only the messages queued so far, so other tasks are not starved."""
         for _ in range(len(self._local)):
             self._deliver(self._self, self._local.popleft())
 
@@ -214,13 +212,13 @@ class SessionStreams:
                 self._deliver_from(place[1], message)
 
         try:
-            await stream.listen(take)  # whoever ends a stream is done with its session
+            await stream.listen(take)  # a peer that ends a stream is done with its session
         except LinkLost:
             self._drop(place, self._outboxes.get(place))
             self._lost(place[0], place[1], LossReason.RESET, None)
             return
         except MeshdError:
-            pass  # the peer gave the stream up; its link lives, and what it had to say it says in messages
+            pass  # the peer aborted only the stream; it reports failures in messages
         outbox = self._outboxes.get(place)
         if outbox is not None and outbox.stream is stream:
             self._drop(place, outbox)

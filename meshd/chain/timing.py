@@ -1,7 +1,7 @@
-"""How long an entry waits without progress before it asks, and before it hedges. Pure. Seconds.
+"""Hedging timers and per-hop timings of one request. Pure.
 
-Owns what a step and a replayed row of this request have cost so far (at first: what the members claim) and the times that
-follow from it. A hedge comes after max(0.6 s, 8 x what was expected), each further one for the same token after twice as long.
+`HedgeTimer` tracks the seconds per step and per replayed row, starting from the advertised figures. It hedges after max(0.6 s, 8
+x the expected time), and doubles the wait for each further hedge of a token. `HopTimings` averages each hop's cost.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ HEDGE_FACTOR: Final = 8.0
 FEW_ROWS: Final = 64
 ASK_AFTER_S: Final = 0.3
 ASK_EVERY_S: Final = 0.25
-TRIES_LEFT: Final = 4  # a wait takes at most this part of the time that is left
+TRIES_LEFT: Final = 4  # a wait takes at most 1/4 of the remaining time
 
 
 class HedgeTimer:
-    """``rows`` is always how many rows must be computed before the next progress, beside the one of a plain step."""
+    """Decides when to send `Ask` and when to hedge. ``rows``: rows to compute before the next progress, beyond a plain step's."""
 
     def __init__(self, now: float) -> None:
         self.step_s = 0.0
@@ -38,48 +38,46 @@ class HedgeTimer:
         return self._factor <= 2.0
 
     def progressed(self, now: float, rows: int, left_s: float) -> None:
-        """Something moved; ``left_s`` remain until the request gives up."""
+        """Restart the timers; ``left_s`` remain until the request times out."""
         self.progress_at = now
         self.ask_at = now + ASK_AFTER_S
         self.hedge_at = now + self._wait_s(rows, left_s)
 
     def token(self) -> None:
-        """A token came: suspicions start anew."""
+        """Reset the backoff after a token."""
         self._factor = 1.0
 
     def asked(self, now: float) -> None:
         self.ask_at = now + ASK_EVERY_S
 
     def suspected(self, now: float, rows: int, left_s: float) -> None:
-        """The hedge's time has come."""
+        """Double the wait for the next hedge."""
         self._factor *= 2.0
         self.hedge_at = now + self._wait_s(rows, left_s, self._factor)
 
     def learn_prompt(self, elapsed_s: float, rows: int) -> None:
-        """A prompt of ``rows`` rows took that long. Of a short one most was a pass, or a fault, and not its rows."""
+        """Record a prefill time. For a short prompt it is mostly pass overhead or a fault, not per-row cost."""
         self.row_s = max(self.row_s, elapsed_s / max(FEW_ROWS, rows))
 
     def learn_step(self, elapsed_s: float) -> None:
-        """A plain step took that long."""
+        """Record a plain step's time."""
         self.step_s = elapsed_s if self.step_s == 0.0 else 0.8 * self.step_s + 0.2 * elapsed_s
 
     def _wait_s(self, rows: int, left_s: float, factor: float = 1.0) -> float:
-        """How long without progress before something is tried: never so long that no time is left for it to work, nor so short
-        that the next chunk of a prompt could not have come."""
+        """Return the hedge delay: short enough to leave the hedge time to work, long enough for the next prompt chunk to
+        arrive."""
         limit_s = max(HEDGE_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
         return min(limit_s, max(HEDGE_S, next_s, left_s / TRIES_LEFT))
 
 
 # --- where the time went ----------------------------------------------------------------------------------------------
-# What each hop of a route cost, averaged over the tokens it made. Pure. Times in milliseconds.
-#
-# A hop says how long it held a step and how much of that was compute. What is left of a round trip was spent on wires, and
-# clocks of different machines cannot say on which one, so every hop gets an equal share of it, beside its own waiting.
+# Each hop reports its hold and compute time. The rest of a round trip is network time, which clocks on different machines cannot
+# attribute to a link. So each hop is charged an equal share, plus its own waiting.
 
 
 class HopTimings:
-    """Sums per hop."""
+    """Mean cost per token of each hop, in milliseconds."""
 
     def __init__(self) -> None:
         self._sums: dict[tuple[NodeId, LayerRange], tuple[float, float, int]] = {}
