@@ -1,6 +1,6 @@
-"""What a node computes: its range of layers, behind one contract (`engine`), and text to ids and back (`text`).
+"""Inference on one node: its layers behind one contract (`engine`), and text to ids and back (`text`).
 
 A real model runs in a process of its own (`worker`), computed by `torch_engine` or `llama_engine`; `engines` is their table.
 `supervisor` replaces a process that dies. The rehearsal model (`hash_engine`) computes in the daemon and knows every right
-answer. `scheduler` decides what is computed together. Nothing here knows other nodes.
+answer. `scheduler` does continuous batching. Nothing here knows other nodes.
 """

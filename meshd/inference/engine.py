@@ -1,11 +1,11 @@
-"""What a stage can be asked to compute: the contract between a hop and whatever holds its layers.
+"""The `Engine` contract between a hop and the layers it runs.
 
-Three things implement `Engine`: the torch worker behind a socket (`inference/worker/client.py`), the hash engine, and fakes in
-tests. A hop neither knows nor cares which. All state of a session, its KV and the boundary log (the rows this stage sent
-downstream), is one object behind this interface: cut together, evicted together, one budget.
+The worker client (`inference/worker/client.py`), the hash engine and test fakes implement it interchangeably. All state of a
+session, its KV cache and the boundary log (the rows this stage sent downstream), is one object behind this interface: truncated
+and evicted together, under one budget.
 
-Rows are bytes: for ``layers.start == 0`` int32 little-endian token ids, else the residual in the model's dtype, row-major
-``[n, hidden_size]``.
+Rows are bytes: for ``layers.start == 0`` int32 little-endian token ids, else the residual in the model's dtype, row-major ``[n,
+hidden_size]``.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _Penalty = Annotated[float, Meta(ge=-100, le=100)]
 
 
 class Sampling(Struct, frozen=True, array_like=True):
-    """How the exit draws a token. Keyed by (seed, absolute position), so a replay or another replica draws the same.
+    """The exit's sampling parameters. Keyed by (seed, absolute position), so a replay or another replica draws the same.
 
-    ``temperature`` 0 is greedy: the lowest id among the largest logits. ``top_k`` 0 and ``top_p`` 1 are off. ``logprobs`` is
-    how many alternatives to return (None: no logprobs at all).
+    ``temperature`` 0 is greedy: the lowest id among the largest logits. ``top_k`` 0 and ``top_p`` 1 are off. ``logprobs`` is how
+    many alternatives to return (None: no logprobs at all).
     """
 
     temperature: Annotated[float, Meta(ge=0, le=100)] = 0.0
@@ -99,9 +99,11 @@ class Run(Packed, frozen=True):
 
 
 class Opening(Packed, frozen=True):
-    """A session's prompt, told before its rows: ``ids`` (int32 little-endian) whatever ``layers`` are, for a range in the middle
-    sees no ids in its rows and must not take anybody's word for what was computed from them. What is kept of prompts never
-    passes from one ``tenant`` to another. ``reserve_tokens`` as in the first run."""
+    """A prefix cache lookup: a session's prompt, sent before its rows.
+
+    Every range gets ``ids`` (int32 little-endian): a middle range sees no ids in its rows and must not trust a peer's cache keys.
+    The cache is isolated per ``tenant``. ``reserve_tokens`` is as in the first run.
+    """
 
     KIND = "open"
 
@@ -117,7 +119,7 @@ class Opening(Packed, frozen=True):
 
 
 class Ran(Packed, frozen=True):
-    """What a run made: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting."""
+    """A run's result: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting."""
 
     KIND = "ran"
 
@@ -141,12 +143,12 @@ class EngineInfo:
     layer_ms_1: float = 0.0
     layer_ms_64: float = 0.0
     warnings: tuple[str, ...] = ()
-    rewinds: bool = True  # a session can take tokens back, as speculative decoding needs it
+    rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
 
 
 @dataclass(frozen=True, slots=True)
 class EngineHealth:
-    """``tick`` moves while the worker lives; ``busy_ms`` is the age of what it computes now (0: idle)."""
+    """Engine health. ``tick`` advances while the worker lives. ``busy_ms`` is the current computation's age (0: idle)."""
 
     tick: Size = 0
     busy_ms: Amount = 0.0
@@ -188,12 +190,14 @@ class Engine(Protocol):
         ...
 
     async def open(self, opening: Opening) -> int:
-        """Start a session with what is kept of its prompt; how many positions it has now (0: an engine may keep nothing).
-        Never the last one, whose row must be computed to draw a token. A session that runs already is left alone."""
+        """Start a session from the prefix cache; return the number of cached positions, possibly 0.
+
+        The last position never counts: its row must be computed to sample a token. A running session is unchanged.
+        """
         ...
 
     def drop(self, session: SessionId) -> None:
-        """A session has ended: forget it (all its ranges) but for what is kept of its prompt. Never waits, never fails."""
+        """Free all ranges of an ended session, except its cached prompt. Never blocks or fails."""
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
@@ -211,7 +215,7 @@ class Engine(Protocol):
 
 @runtime_checkable
 class Embedding(Protocol):
-    """What an engine that holds layer 0 also does for the tensor wire: entering the model without a session."""
+    """Stateless entry into the model for the tensor API, offered by an engine that holds layer 0."""
 
     async def embed(self, rows: bytes, n: int) -> bytes:
         """Ids (int32 little-endian) in, the residual that enters layer 0 out."""
@@ -223,15 +227,13 @@ class Embedding(Protocol):
 
 
 # --- the bound on logits ----------------------------------------------------------------------------------------------
-# How many rows of logits one answer of the tensor wire may hold: the API says so, and the worker holds to it.
-#
-# Pure. A row of logits is up to a hundred times as wide as the residual it was made of, so a small request could otherwise ask
-# for more memory than a device has.
+# The API and the worker both limit the logits per response. A row of logits is up to a hundred times as wide as its residual, so
+# a small request could otherwise exhaust a device's memory.
 
 MAX_LOGITS_BYTES: Final = 32 << 20
 _FLOAT_BYTES: Final = 4
 
 
 def most_rows(vocab_size: int) -> int:
-    """At least one, whatever the vocabulary."""
+    """Return the most rows of logits per response; at least 1."""
     return max(1, MAX_LOGITS_BYTES // (_FLOAT_BYTES * vocab_size))

@@ -1,7 +1,7 @@
-"""The table of engines: what computes a model's layers, in a process of its own. Which one follows from the model's dtype.
+"""The table of engines. Each computes layers in a worker process, and the model's dtype selects one.
 
-A new engine is a row here, rows in `meshd/dtypes.py` for what it computes, and a module that hands a stage
-(`worker.stage.Stage`) to `worker.process.serve`. (The rehearsal model computes in the daemon itself and has no row.)
+A new engine is a row here, rows in `meshd/dtypes.py` for what it computes, and a module that hands a stage (`worker.stage.Stage`)
+to `worker.process.serve`. (The rehearsal model computes in the daemon itself and has no row.)
 """
 
 from __future__ import annotations
@@ -22,9 +22,12 @@ def _is_there(package: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class EngineKind:
-    """``worker`` is the module of its process. ``stages`` is the module whose `float32_stages` computes a model for its qspec.
+    """One row of the engine table.
+
+    ``worker`` is the module of its process. ``stages`` is the module whose `float32_stages` computes a model for its qspec.
     ``runtime_mb`` is what the process takes before any weight (measured). ``packages`` must be importable; pip's extra ``extra``
-    brings them. ``gpus`` is the module that prints the GPUs that it can use; None for an engine that uses none."""
+    brings them. ``gpus`` is the module that prints the GPUs that it can use; None for an engine that uses none.
+    """
 
     worker: str
     stages: str
@@ -32,7 +35,7 @@ class EngineKind:
     packages: tuple[str, ...]
     extra: str
     gpus: str | None = None
-    spins: int = 0  # how often a thread looks for the others before it sleeps
+    spins: int = 0  # OpenMP spin count before a waiting thread sleeps
 
     @property
     def installed(self) -> bool:
@@ -40,7 +43,7 @@ class EngineKind:
         return all(map(_is_there, self.packages))
 
     def missing(self, dtype: str) -> str:
-        """What to tell a person whose device lacks it."""
+        """Return the error message for a device without this engine."""
         return (
             f"layers in {dtype} are computed by {self.packages[0]}, which is not installed here: "
             f"pip install '.[{self.extra}]' in the checkout"
@@ -61,7 +64,8 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         runtime_mb=100,
         packages=("llama_cpp",),
         extra="gguf",
-        spins=1000,  # they meet after every operator. 5000 gain no more, and take thrice as long beside a busy program
+        # Threads sync after every operator. 5000 is no faster, and takes three times as long beside a busy program.
+        spins=1000,
         gpus="meshd.inference.llama_engine.devices",
     ),
 }

@@ -1,8 +1,8 @@
 """The rehearsal model as an `Engine`: runs in the daemon's own process, needs no weights and no worker.
 
-Owns when things run: one forward at a time, and everything that waits when a forward starts shares it, so concurrent sessions
-overlap as they do on a real stage. A forward sleeps ``step_ms`` times its share of the model's layers, whatever its rows.
-`HashStage` has the arithmetic, `HashSessions` the state.
+It runs one forward at a time, and everything that waits when a forward starts shares it, so concurrent sessions overlap as they
+do on a real stage. A forward sleeps ``step_ms`` times its share of the model's layers, whatever its rows. `drawn_rank` does the
+sampling, `HashStage` has the arithmetic, `HashSessions` the state.
 
 A task exists only while runs wait. Short runs of a model that takes no time are computed at once.
 """
@@ -29,15 +29,12 @@ from meshd.inference.scheduler import Rate
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 # --- sampling ---------------------------------------------------------------------------------------------------------
-# Drawing tokens of the rehearsal model: what `worker.sampling` does to logits, done to ranks. Pure.
-#
-# The head's ids stand in a row, the greedy one first, and each is less likely than the one before it by a constant factor. It
-# is small, so that a draw keyed by the wrong seed or position is hardly ever the right one by chance. Order, as there:
-# temperature, top_k, top_p, min_p (penalties are the digest's affair, see `HashStage`); told log-probabilities are those
-# before all that.
+# Like `worker.sampling`, but on ranks instead of logits. The greedy id has rank 0, and each further rank is less likely by a
+# constant factor. The decay is slow, so a wrong seed or position rarely gives the right token by chance. Order: temperature,
+# top_k, top_p, min_p. Reported log-probabilities precede all of these. Penalties go into the digest (`HashStage`).
 
 RANKS: Final = 95  # printable ASCII
-_STEP: Final = 0.125  # from the logit of one rank to that of the next
+_STEP: Final = 0.125  # logit difference between adjacent ranks
 _TOTAL: Final = math.log(math.fsum(math.exp(-_STEP * rank) for rank in range(RANKS)))
 
 
@@ -55,35 +52,32 @@ def drawn_rank(sampling: Sampling, noise: bytes) -> int:
 
 @lru_cache(maxsize=64)
 def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
-    """The summed weights of the ranks that may be drawn, which are the first so many; always at least one."""
+    """Return the cumulative weights of the leading ranks that can be sampled; at least one."""
     weights = [math.exp(-_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
     reached = [0.0, *accumulate(weights)]
-    # A rank stays when what lies before it has not reached top_p yet.
+    # Keep a rank if the mass before it is below top_p.
     kept = sum(before < top_p * reached[-1] for before in reached[:-1]) if top_p < 1.0 else len(weights)
     sums = [total for total, weight in zip(reached[1:], weights[: max(1, kept)], strict=False) if weight >= min_p]
     return tuple(sums)
 
 
 # --- arithmetic and sessions ------------------------------------------------------------------------------------------
-# The rehearsal model: layers without weights whose residual is a digest. Pure and synchronous.
-#
-# Owns the arithmetic (`HashStage`) and the sessions' state (`HashSessions`). Layer i of position p computes
+# Layers have no weights, and the residual is a digest. Layer i at position p computes
 #
 #     kv[p], r' = split(H(seed, i, p, kv[p-1], r))
 #
-# so ``kv[p]`` is a running digest over everything the layer has seen up to p, and the head maps the last residual to one of the
-# ids 32..126. A skipped, doubled or stale layer, a wrong position or another session's kv therefore changes every later token:
-# an answer that equals the undisturbed one went through exactly the right layers in exactly the right order.
+# so ``kv[p]`` digests all of the layer's input up to p. The head maps the last residual to an id in 32..126. A skipped, repeated
+# or stale layer, a wrong position or another session's kv changes every later token. So an answer that equals the reference
+# passed through the right layers in the right order.
 #
-# Invariants: a session's kv and its boundary log (the rows this range sent downstream) have one length and are cut and evicted
-# together; a run truncates at its start first. Must not know of clocks, sockets, tasks. Sizes are in bytes; a residual row is
-# 16 bytes. Errors: NeedRows, Busy, RangeNotHeld, BadTensor, as `meshd.inference.engine.Engine` says.
+# A session's kv and boundary log have equal length and are truncated and evicted together. A run first truncates at its start.
+# Pure and synchronous. Sizes are bytes; errors are those of `Engine`.
 
 ROW_BYTES: Final = 16
 ID_BYTES: Final = 4
 VOCABULARY: Final = 256
 FIRST_ID: Final = 32  # the head emits printable ASCII only
-IDLE_S: Final = 10.0  # a session that ran more recently is never evicted for another one's sake
+IDLE_S: Final = 10.0  # only sessions idle this long are evicted for others
 MAX_ALTERNATIVES: Final = 20
 
 
@@ -208,7 +202,7 @@ class HashSessions:
         return len(state) if state else 0
 
     def open(self, opening: Opening, now: float) -> int:
-        """Start a session with a copy of what is kept of its prompt; how many positions that is."""
+        """Start a session with a copy of its cached prefix; return the prefix length."""
         key = (opening.session, opening.layers)
         if key in self._states:
             return 0
@@ -260,14 +254,14 @@ class HashSessions:
         return b"".join(state.log[start:end])
 
     def drop(self, session: SessionId) -> None:
-        """Forget a session that has ended, in every range, and keep what was computed of its prompt."""
+        """Free all ranges of an ended session and cache the computed part of its prompt."""
         for key in [key for key in self._states if key[0] == session]:
             self._keep(key)
         for key in [key for key in self._prompts if key[0] == session]:
             del self._prompts[key]
 
     def _keep(self, key: tuple[SessionId, LayerRange]) -> None:
-        """Forget one state, and keep what it has of its prompt."""
+        """Free one state and cache its part of the prompt."""
         state, token_bytes = self._states[key], self._per_token_layer * len(key[1])
 
         def size_of(tokens: int) -> int:
@@ -331,7 +325,7 @@ class HashSessions:
 def reference(
     prompt: tuple[int, ...], n: int, num_layers: int, seed: int = 0, *, sampling: Sampling | None = None
 ) -> list[int]:
-    """The ``n`` tokens an undisturbed room answers ``prompt`` with: one stage, one step a token."""
+    """Return the ``n`` tokens of a fault-free answer to ``prompt``: one stage, one step per token."""
     stage = HashStage(num_layers, seed)
     layers = LayerRange(0, num_layers)
     state = stage.fresh(layers)
@@ -349,7 +343,7 @@ def reference(
 
 DEFAULT_KV_BYTES = 1 << 30
 MAX_BATCH = 32
-SHORT_ROWS = 16  # more are worth a turn of the others
+SHORT_ROWS = 16  # longer runs yield to other tasks first
 
 
 @dataclass(slots=True, eq=False)
@@ -412,7 +406,7 @@ class HashEngine:
         self._closed = False
         self._forwards = 0
         self._forward_began: float | None = None
-        self._rate = Rate()  # of rows behind prompts, as a worker tells it
+        self._rate = Rate()  # decode rows, as a worker reports them
 
     @property
     def info(self) -> EngineInfo:
@@ -481,11 +475,11 @@ class HashEngine:
     async def open(self, opening: Opening) -> int:
         self._check_held(opening.layers)
         have = self._sessions.open(opening, trio.current_time())
-        await trio.lowlevel.checkpoint()  # not before: a session that is dropped meanwhile would be there again
+        await trio.lowlevel.checkpoint()  # not earlier: that would revive a session dropped meanwhile
         return have
 
     def drop(self, session: SessionId) -> None:
-        """Also what waits or is under way for it: computed later, it would make the session anew, for good."""
+        """Drop the session and its pending runs, which would otherwise recreate and leak it."""
         for job in (*self._waiting, *self._batch):
             if job.run.session == session:
                 job.finish(NeedRows(0))
@@ -506,7 +500,7 @@ class HashEngine:
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
         self._check_held(layers)
-        return await self._forward_rows(layers, self._stage.rows_in(LayerRange(1, 2), rows, n))  # residual, as within
+        return await self._forward_rows(layers, self._stage.rows_in(LayerRange(1, 2), rows, n))  # parsed as residuals
 
     def _check_held(self, layers: LayerRange) -> None:
         if not self._info.layers.covers(layers):

@@ -1,17 +1,18 @@
-"""Prompts that were computed before: which of their beginnings are kept, and for whom. Pure.
+"""Prefix cache: reuses the KV state of prompts that were computed before. Pure.
 
-An entry is the state of one prompt, and answers for each of its beginnings of whole blocks of 32 positions too: ``chain_of``
-turns a prompt into one key per block and one for all of it, each over everything before it, the model's digest, the range, the
-arithmetic and the tenant. So another model, range, kernel or tenant never meets the same key. Only prompt positions are ever
-kept: those of an answer were computed one row at a time, with other roundings than a later prompt would give them. A block that
-is full was computed from itself and what lies before it, whatever followed, and one that is not full is only used for the very
-same prompt, so what is copied equals what would be computed, bit for bit. That is so while the stages before are of one
-arithmetic: in a mixed room the residuals that came then may differ in last bits from those now.
+An entry holds one prompt's state and also serves each prefix of whole 32-position blocks. ``chain_of`` derives one key per block
+and one for the whole prompt. A key covers all earlier ids, the model digest, the range, the arithmetic and the tenant, so entries
+are never shared across these.
 
-Of prompts with the same whole blocks one is kept, the newest: a longer one takes the place of those that it continues.
+A cached state equals a recomputed one bit for bit:
 
-Owns the order of eviction (used longest ago first; unused for ``ttl_s``) and the sum of sizes. Must not know tensors, sessions,
-clocks: states are whatever is given. Units: bytes, tokens, seconds. Never raises.
+* Only prompt positions are cached. Answer positions are computed row by row and round differently.
+* A full block does not depend on what follows it. A partial block is reused only for the identical prompt.
+* This assumes that upstream stages share one arithmetic. In a mixed room their residuals may differ in the last bits.
+
+Of prompts with the same whole blocks, only the newest is kept. A longer prompt replaces those it extends. Eviction is LRU, or
+after ``ttl_s`` unused. Independent of tensors, sessions and clocks: states are opaque. Units: bytes, tokens, seconds. Never
+raises.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class PrefixKeys:
     block: int = BLOCK_TOKENS
 
     def tokens_at(self, index: int) -> int:
-        """How long the beginning is that key ``index`` stands for."""
+        """Return the prefix length of key ``index``."""
         return min((index + 1) * self.block, self.tokens)
 
     def computed(self, tokens: int) -> PrefixKeys:
@@ -54,7 +55,7 @@ class PrefixKeys:
 
 
 def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> PrefixKeys:
-    """The chain of ``ids`` (int32) in blocks of so many. ``facts`` are what else the rows depend on, and whose they are."""
+    """Return the cache keys of ``ids`` (int32). ``facts`` are the tenant and all else that the rows depend on."""
     digest = hashlib.sha256(repr(facts).encode())
     keys = []
     step = block * ID_BYTES
@@ -65,7 +66,7 @@ def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> P
 
 
 def usable_tokens(ids: bytes) -> int:
-    """How many positions need not be sent: the last id's row is, for it draws the first token."""
+    """Return how many positions may come from the cache: all but the last, which samples the first token."""
     return max(0, len(ids) // ID_BYTES - 1)
 
 
@@ -78,15 +79,15 @@ class _Entry(Generic[Kept]):
 
 
 class PrefixCache(Generic[Kept]):
-    """States by prompt. ``budget_bytes`` 0 keeps nothing."""
+    """LRU cache of states by prompt. ``budget_bytes`` 0 disables it."""
 
     def __init__(self, budget_bytes: int, ttl_s: float) -> None:
         self.used_bytes = 0
         self.evicted = 0
         self._budget_bytes = budget_bytes
         self._ttl_s = ttl_s
-        self._entries: OrderedDict[bytes, _Entry[Kept]] = OrderedDict()  # by the last key; used longest ago first
-        self._holders: dict[bytes, dict[bytes, None]] = {}  # a beginning -> the entries that have it
+        self._entries: OrderedDict[bytes, _Entry[Kept]] = OrderedDict()  # by last key, in LRU order
+        self._holders: dict[bytes, dict[bytes, None]] = {}  # prefix key -> entries that contain it
         self._full: dict[bytes, bytes] = {}  # the last whole block of an entry -> the entry
 
     def __len__(self) -> int:
@@ -94,11 +95,11 @@ class PrefixCache(Generic[Kept]):
 
     @property
     def keeps(self) -> bool:
-        """False where nothing is ever kept."""
+        """False if the cache is disabled."""
         return self._budget_bytes > 0
 
     def find(self, chain: PrefixKeys, now: float) -> tuple[Kept, int] | None:
-        """The state that has the longest beginning of ``chain``, and how many tokens of it are the same."""
+        """Return the state with the longest prefix of ``chain``, and that prefix's length."""
         for index in reversed(range(len(chain.keys))):
             holders = self._holders.get(chain.keys[index])
             if holders:
@@ -107,13 +108,13 @@ class PrefixCache(Generic[Kept]):
         return None
 
     def fitting(self, chain: PrefixKeys, size_of: Callable[[int], int]) -> PrefixKeys:
-        """The longest beginning of ``chain`` that can be kept; ``size_of`` so many tokens is in bytes."""
+        """Return the longest prefix of ``chain`` within the budget. ``size_of`` maps tokens to bytes."""
         while chain.keys and (size_bytes := size_of(chain.tokens)) > self._budget_bytes:
             chain = chain.computed(min(chain.tokens - 1, chain.tokens * self._budget_bytes // size_bytes))
         return chain
 
     def wants(self, chain: PrefixKeys, size_bytes: int, now: float) -> bool:
-        """False for what is kept already (then it counts as used) and for what can never fit."""
+        """False if the prompt is already cached (which counts as a use) or can never fit."""
         if not chain.keys or size_bytes > self._budget_bytes:
             return False
         holders = self._holders.get(chain.keys[-1])
@@ -122,7 +123,7 @@ class PrefixCache(Generic[Kept]):
         return not holders
 
     def keep(self, chain: PrefixKeys, state: Kept, size_bytes: int, now: float) -> None:
-        """Keep a state that `wants` has asked for; others go as far as needed, shorter ones of the same beginning first."""
+        """Store a state that `wants` accepted. Evicts its own prefixes first, then others as needed."""
         for key in chain.full:
             if key in self._full:
                 self._remove(self._full[key])
@@ -136,7 +137,7 @@ class PrefixCache(Generic[Kept]):
             self._full[chain.full[-1]] = last
 
     def release(self, size_bytes: int) -> int:
-        """Give back at least ``size_bytes`` if there is as much; how many were given."""
+        """Evict at least ``size_bytes`` if possible; return the bytes freed."""
         before = self.used_bytes
         while self._entries and before - self.used_bytes < size_bytes:
             self._remove(next(iter(self._entries)))
@@ -144,7 +145,7 @@ class PrefixCache(Generic[Kept]):
         return before - self.used_bytes
 
     def expire(self, now: float) -> None:
-        """Forget what nobody has used for ``ttl_s``."""
+        """Evict entries unused for ``ttl_s``."""
         while self._entries:
             key, oldest = next(iter(self._entries.items()))
             if now < oldest.used_at + self._ttl_s:

@@ -1,10 +1,10 @@
-"""A child process of the daemon, joined to it by a socketpair: started by exec, watched, ended with a deadline.
+"""A supervised child process on a socketpair: started by exec, stopped with a deadline.
 
-Owns processes and their last words; knows nothing of what is said over the socket. The child gets its end of the pair as an
-inherited descriptor, named by its first argument, and is expected to end when the socket does.
+Independent of the protocol on the socket. The child inherits its end as the descriptor in its first argument, and must exit when
+the socket closes.
 
-Invariants: the child is always reaped; its stderr is always drained, line by line, to ``log`` (a pipe that nobody reads would
-stop it). `gone` is set when it has ended and `reason` then says why, in its own last words where it had any.
+Invariants: the child is always reaped. Its stderr is always drained to ``log`` line by line, because a full pipe would block it.
+After it exits, `gone` is set and `reason` holds the cause, with the last stderr line if there is one.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Child:
 
     @property
     def reason(self) -> str:
-        """Why it ended; empty while it runs."""
+        """The exit reason; empty while it runs."""
         code = self._process.returncode
         if code is None:
             return ""
@@ -87,7 +87,7 @@ class Child:
             self._process.kill()
 
     async def aclose(self, deadline_s: float = KILL_AFTER_S) -> None:
-        """Close the socket, wait, then kill. Idempotent; also when cancelled nothing is left behind."""
+        """Close the socket, wait, then kill. Idempotent; cleans up even if cancelled."""
         try:
             await trio.aclose_forcefully(self.stream)
             with trio.move_on_after(deadline_s):
@@ -101,7 +101,7 @@ class Child:
             await self._drain()
             await self._process.wait()
         finally:
-            # Also when the daemon is ending: its child must not outlive it, and a zombie must not outlive the child.
+            # Kill and reap on daemon shutdown too, leaving no orphan or zombie.
             with trio.CancelScope(shield=True):
                 self.kill()
                 await self._process.wait()

@@ -1,18 +1,17 @@
-"""What an engine computes next: continuous batching as a pure scheduler.
+"""Continuous batching with chunked prefill: the scheduler of an engine. Pure.
 
-Owns the queue of runs and the order in which their rows are computed. It knows neither tensors nor sessions' state, no clock
-and no thread: `Batcher.take` returns the slices of one tick and regards them as computed.
+`Batcher` orders the queued runs; `Batcher.take` returns one tick's slices and treats them as computed. `BatchWindow` decides when
+a tick starts. `Rate` measures throughput. None of them uses tensors, session state, clocks or threads.
 
-Rules, and why:
+Rules:
 
-* Everything short that waits (decode steps, draft windows, tails of prompts) runs together in one tick: a step over eight
-  sessions costs little more than a step over one.
-* Long runs (prompts, replays) are cut into chunks and share a budget of rows per tick, so a decoder waits for at most one
-  chunk, and for a smaller one the faster it would be without. They get that budget in *every* tick, so decoders never starve
-  them either.
-* Within each kind the session served longest ago goes first.
-* Runs of one session keep their order, one slice of one run per tick. A newer run does not overtake an older one: each
-  truncates its session at its own start, so doing both is correct.
+* All short runs (decode steps, draft windows, tails of prompts) share one tick: a step over eight sessions costs little more than
+  a step over one.
+* Long runs (prompts, replays) are cut into chunks and share a budget of rows per tick, so a decoder waits for at most one chunk.
+  Faster decode steps get smaller chunks. Long runs get that budget in *every* tick, so decoders never starve them either.
+* Within each kind the least recently served session goes first.
+* Runs of one session keep their order, one slice of one run per tick. A newer run does not overtake an older one: each truncates
+  its session at its own start, so doing both is correct.
 
 Invariants: at most ``max_batch`` slices a tick; at most ``prefill_rows`` rows in chunks of long runs; the slices of a run are
 contiguous, in order, and end with its last row. Units: rows (one position of one session), bytes. Errors: `Busy` from `offer`.
@@ -37,7 +36,7 @@ COMPANY_STEPS: Final = 1.5
 
 @dataclass(frozen=True, slots=True)
 class BatchLimits:
-    """How much one tick may take and how much may wait."""
+    """Size limits of a tick and of the queue."""
 
     max_batch: int = 32
     short_rows: int = 16  # a run with no more rows left than this is a decode step
@@ -52,9 +51,11 @@ class BatchLimits:
 
 
 def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, block_rows: int = BLOCK_ROWS) -> int:
-    """How many rows of long runs a tick may take so that whoever comes meanwhile waits for about `STALL_MS`: on a slow device
-    fewer than ``most``. ``measured_ms_64`` is what 64 rows take through all layers held; ``step_ms`` what a decode step takes,
-    while somebody decodes: then a chunk takes no longer than `COMPANY_STEPS` of them."""
+    """Return a tick's prefill budget, up to ``most`` rows, so that a new run waits about `STALL_MS`.
+
+    ``measured_ms_64`` is the time for 64 rows through all held layers. ``step_ms`` is a decode step's time, given while a session
+    decodes. It limits a chunk to `COMPANY_STEPS` such steps.
+    """
     within_ms = STALL_MS if step_ms is None else min(STALL_MS, COMPANY_STEPS * step_ms)
     affordable = int(64 * within_ms / max(measured_ms_64, 1e-3))
     return min(most, max(block_rows, affordable - affordable % block_rows))
@@ -87,10 +88,10 @@ class _Waiting(Generic[Tag]):
 
 @dataclass(slots=True)
 class Batcher(Generic[Tag]):
-    """The queue. ``tag`` names a run; ``session`` is whatever orders runs."""
+    """The run queue. ``tag`` identifies a run; runs of one ``session`` stay in order."""
 
     limits: BatchLimits = field(default_factory=BatchLimits)
-    # Sessions with work, the one served longest ago first.
+    # Sessions with work, least recently served first.
     _sessions: OrderedDict[Hashable, deque[_Waiting[Tag]]] = field(default_factory=OrderedDict)
     _owner: dict[Tag, Hashable] = field(default_factory=dict)
     _bytes: int = 0
@@ -141,7 +142,7 @@ class Batcher(Generic[Tag]):
         heads = [(session, runs[0]) for session, runs in self._sessions.items()]
         short = [(session, run) for session, run in heads if run.left <= self.limits.short_rows]
         long = [(session, run) for session, run in heads if run.left > self.limits.short_rows]
-        # One place is kept for a chunk, else a full house of decoders would starve every prompt.
+        # Reserve one slot for a chunk, or a full batch of decoders would starve every prompt.
         places = self.limits.max_batch - (1 if long else 0)
         if decoding is not None:
             places = min(places, decoding)
@@ -161,8 +162,7 @@ class Batcher(Generic[Tag]):
             return rows
         end = run.start + run.done + rows
         on_grid = rows - end % self.limits.block_rows
-        # Off the grid only when that is all the budget allows and nobody else used it: a rest of a budget that does not
-        # reach the next block is left unspent.
+        # End off the grid only if the whole budget cannot reach the next block. A remainder that cannot is left unspent.
         return on_grid if on_grid > 0 else (rows if whole else 0)
 
     def _advance(self, session: Hashable, run: _Waiting[Tag], rows: int) -> Slice[Tag]:
@@ -177,60 +177,52 @@ class Batcher(Generic[Tag]):
 
 
 # --- the batch window -------------------------------------------------------------------------------------------------
-# When an engine begins its next tick, and with whom: at once, or a moment later and in more company. Pure.
+# A step over eight sessions costs little more than a step over one, but their steps do not arrive together. Starting with the
+# first would leave seven for the next tick, every time. So the engine waits, for at most a fraction of a step:
 #
-# A step over eight sessions costs little more than a step over one, but eight answers do not come back as eight steps at the
-# same instant: an engine that began with the first to arrive would leave seven for the next tick, and so for ever. So it waits,
-# never longer than a share of what a step takes, and only for what may be expected:
+# 1. Sessions return directly (this node is the whole chain): wait for those of the last ticks, up to twice their usual delay.
+# 2. Sessions return through other stages: wait only for the rest of a batch that has begun to arrive.
+# 3. A session decodes alone: never wait.
 #
-# * where sessions come straight back (this node is the whole chain), for those of the last ticks, for twice as long as they
-#   usually take;
-# * where they come back by way of other stages, only for the rest of a batch whose first steps have come: a batch
-#   travels together.
-#
-# Somebody who decodes alone is never waited with.
-#
-# The other way round, sessions that all come at once after this stage had nothing to do for a step or more have made a whole
-# round together, and stage after stage has worked while the others waited. Then half of them is taken, and the next stage
-# begins with those while this one computes the rest: from then on two batches alternate and nobody waits.
-#
-# Knows neither runs nor clocks. Units: seconds.
+# If all sessions arrive together after this stage idled for a step or more, the stages are taking turns (a pipeline bubble). The
+# tick then takes half of them, so the next stage starts while this one computes the rest. From then on two micro-batches
+# alternate and no stage idles. Times are seconds.
 
-SHARE: Final = 0.1  # of a step: the most that is waited for sessions that come straight back
-# Of a step, for those that come by way of other stages. A torn batch stays torn, and each part costs a tick nearly as long
-# as the whole's: with 0.1 and 0.03 two stages made 150 ticks of 8 sessions' 48 tokens, with these 115, of 96 that would do
-# (SmolLM2, two cores; 1.16 times the tokens a second). A node that is the whole chain gained nothing by more.
+SHARE: Final = 0.1  # of a step: longest wait for sessions that return directly
+# The same for sessions that return through other stages. A split batch stays split, and each part costs nearly a full tick. On
+# two stages, 8 sessions of 48 tokens took 150 ticks with 0.1 and 0.03, and 115 with these values; the minimum is 96 (SmolLM2, two
+# cores; 1.16 times the tokens per second). A node that is the whole chain gained nothing from waiting longer.
 SHARE_AFAR: Final = 0.25
-QUIET: Final = 0.12  # a batch that has brought nobody for so long is complete
+QUIET: Final = 0.12  # of a step: a batch is complete after this long without an arrival
 RECENT: Final = 3  # ticks
-COMPANY: Final = 4.0  # steps: who has not decoded in the last ticks, or for so long since, is gone
+COMPANY: Final = 4.0  # decoders count as gone this many steps after the last tick
 NEWEST: Final = 0.2
 _MOST_ANSWERED: Final = 1024
 
 
 class BatchWindow:
-    """Tell it what arrives and what is computed; ask it how long to wait."""
+    """The batching window: decides from past arrivals and ticks how long to wait for more steps."""
 
     def __init__(self) -> None:
-        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=RECENT)  # who decoded
+        self._ticks: deque[frozenset[Hashable]] = deque(maxlen=RECENT)  # sessions that decoded
         self._answered: dict[Hashable, float] = {}
         self._return_s: float | None = None
         self._step_s: float | None = None
         self._ended = float("-inf")
-        self._first = self._newest = float("-inf")  # of the steps that came since
+        self._first = self._newest = float("-inf")  # arrivals since the last tick
         self._waits_since: float | None = None  # when the next tick was first held back
 
     @property
     def step_s(self) -> float | None:
-        """What a tick of decode steps alone takes; None before the first."""
+        """The duration of a decode-only tick; None before the first."""
         return self._step_s
 
     def in_company(self, now: float) -> bool:
-        """True while somebody decodes, be it that none of their steps is here at this instant."""
+        """True while any session is decoding, even if none has a step queued now."""
         return any(self._ticks) and self._step_s is not None and now - self._ended <= COMPANY * self._step_s
 
     def arrived(self, session: Hashable, at: float) -> None:
-        """A decode step came."""
+        """Record a decode step's arrival."""
         self._first = at if self._first <= self._ended else self._first
         self._newest = at
         answered = self._answered.pop(session, None)
@@ -238,7 +230,7 @@ class BatchWindow:
             self._return_s = _newer(self._return_s, max(0.0, at - answered))
 
     def ticked(self, sessions: Collection[Hashable], now: float, took_s: float, *, alone: bool) -> None:
-        """A tick is over in which these sessions decoded. ``alone``: no chunk of a long run was in it."""
+        """Record a tick in which ``sessions`` decoded. ``alone``: it had no chunk of a long run."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
         if sessions and alone:
@@ -269,7 +261,7 @@ class BatchWindow:
             until = min(self._newest + QUIET * self._step_s, self._first + most_s) if waiting else now
         if waiting >= expected or until <= now:
             return 0.0
-        # What arrives meanwhile changes what is expected, and so `until`; all of it together stays within the share.
+        # New arrivals move `until`, so cap the total wait at the share.
         self._waits_since = now if self._waits_since is None else self._waits_since
         return max(0.0, min(until, self._waits_since + most_s) - now)
 
@@ -279,10 +271,7 @@ def _newer(old: float | None, new: float) -> float:
 
 
 # --- throughput -------------------------------------------------------------------------------------------------------
-# Tokens a second over the last seconds: what an engine tells of itself.
-#
-# Pure; times are monotonic seconds. Adding and asking cost the same however many tokens the window holds: both are done for
-# every token.
+# Updated and read for every token, so the cost of both is independent of the window's size. Times are monotonic seconds.
 
 WINDOW_S: Final = 5.0
 

@@ -1,12 +1,11 @@
-"""Keeps this node's stage running: carries out LOAD and DROP, and notices when an engine dies.
+"""The engine supervisor: executes LOAD and DROP, and detects crashed or hung engines.
 
-Owns the engines of this node (one that serves, at most one beside it) and ``generation``, which counts starts, so that a verdict
-or a step for an earlier engine is never taken for this one. Which layers, and when, is the elector's decision; what
-happened is reported back to it through `StageObserver`.
+Owns the serving engine and at most one standby. ``generation`` counts starts, so a verdict or step for an earlier engine never
+applies to the current one. The elector decides what to load and when, and gets the results through `StageObserver`.
 
-A crash is not the node's death: the layers go and come back. An engine that lives but stays in one computation for two minutes
-(chunks are cut to take half a second, `scheduler.STALL_MS`) has crashed too: a thread that waits for ever answers every ping.
-Loads after a crash are spaced 0.5 s, 1 s, 2 s … 30 s; an engine that ran for a minute starts the row again.
+The node survives a crash, and its layers are reloaded. A stuck worker still answers pings, so two minutes in one computation also
+count as a crash (a chunk should take half a second, `scheduler.STALL_MS`). Reloads back off exponentially from 0.5 s to 30 s. A
+minute of uptime resets the backoff.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ class Loader(Protocol):
 
 
 class StageObserver(Protocol):
-    """What the elector wants to hear. With its layers, as a report may be of what was decided otherwise in the meantime."""
+    """Callbacks for the elector. They name the layers, because its decision may have changed in the meantime."""
 
     def progressed(self, progress: float) -> None: ...
 
@@ -65,22 +64,22 @@ class StageObserver(Protocol):
 
 
 class NoObserver:
-    """Reports that nobody wants: a node that only serves what it is told once."""
+    """A no-op observer, for a node whose layers are set once."""
 
     def progressed(self, progress: float) -> None:
-        """Unheard."""
+        """Ignored."""
 
     def loaded(self, layers: LayerRange) -> None:
-        """Unheard."""
+        """Ignored."""
 
     def failed(self, layers: LayerRange, reason: str) -> None:
-        """Unheard."""
+        """Ignored."""
 
     def dropped(self, layers: LayerRange) -> None:
-        """Unheard."""
+        """Ignored."""
 
     def lost(self, layers: LayerRange, reason: str) -> None:
-        """Unheard."""
+        """Ignored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +97,10 @@ OBSERVER: Final = StageState("observer")
 
 @dataclass(slots=True)
 class _Watched:
-    """An engine as it was seen last, and how long it has been in what it computes: only what was watched counts, since a device
-    that slept, or a daemon that was stopped, says nothing of its engine."""
+    """Watchdog state: how long an engine has been in one computation.
+
+    Only observed time counts, so a suspended device or stopped daemon is not mistaken for a hang.
+    """
 
     engine: Engine
     at: float
@@ -118,7 +119,8 @@ class _Watched:
 
 
 class EngineSupervisor:
-    """Run it in a nursery; tell it `load` and `drop`. ``on_change`` is called after every change of what is held."""
+    """Supervises this node's engines. Run it in a nursery, then call `load` and `drop`. ``on_change`` is called after every
+    change of what is held."""
 
     def __init__(self, start: Loader, on_change: Callable[[], None]) -> None:
         self._start = start
@@ -137,7 +139,7 @@ class EngineSupervisor:
         self.held = OBSERVER
 
     def report_to(self, reports: StageObserver) -> None:
-        """Who decides. Set before `run`."""
+        """Set the observer. Call before `run`."""
         self._reports = reports
 
     def load(self, layers: LayerRange) -> None:
@@ -151,7 +153,7 @@ class EngineSupervisor:
         self._work_put.send_nowait(("drop", layers))
 
     async def run(self) -> None:
-        """Until cancelled; closes the engines on the way out."""
+        """Run until cancelled, then close the engines."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch)
@@ -184,15 +186,17 @@ class EngineSupervisor:
         self._wanted, self._loading, self._loading_scope = None, None, None
         self._show()
         if given_up:
-            return  # the drop that said so reports
+            return  # the drop that cancelled it reports
         if refused:
             self._reports.failed(layers, refused)
         else:
             self._reports.loaded(layers)
 
     def _has(self, layers: LayerRange) -> bool:
-        """A part of what is loaded, which can serve at once, as it is more or less of what serves. One that is both, of an engine
-        that offers less than it holds, would give up layers before their drop."""
+        """True if ``layers`` are loaded and only grow or shrink the served range, so they can serve at once.
+
+        A shifted range would give up layers before they are dropped.
+        """
         if self.engine is None or self._layers is None:
             return False
         return self.engine.info.layers.covers(layers) and (layers.covers(self._layers) or self._layers.covers(layers))
@@ -217,7 +221,7 @@ class EngineSupervisor:
             self._layers = self.engine.info.layers if self.engine is not None else None
         elif self._beside is not None and self._beside.info.layers == layers:
             gone, self._beside = self._beside, None
-        self._show()  # nobody is sent here for them any more
+        self._show()  # stop advertising the layers first
         if gone is not None:
             await gone.aclose()
         self._reports.dropped(layers)

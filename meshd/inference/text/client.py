@@ -1,9 +1,8 @@
 """The daemon's side of the text worker: `Text` for a model's folder.
 
-Owns one child at a time and its restarts. Calls go one after the other (each takes well under a millisecond, or is a long
-prompt), all texts that wait to be decoded as one. Calls are shielded while they run, so a caller that leaves never leaves half a
-message; every one has a deadline, after which the child is killed and the next call gets a new one. A template that runs for ever
-therefore costs one request.
+Owns one child at a time and its restarts. Calls are sequential; each takes well under a millisecond, except for long prompts.
+Pending decodes are batched into one call. Calls are shielded, so cancellation never leaves half a message. On a timeout the child
+is killed, and the next call starts a new one. A template that runs for ever therefore costs one request.
 
 Errors: CallerError from the template or for a call that took too long in it, EngineFailed when the worker dies, Busy when too
 many wait, ModelRefused from `start`.
@@ -36,19 +35,19 @@ _T = TypeVar("_T")
 
 
 class _Slow(Exception):
-    """A call took longer than it may."""
+    """A call timed out."""
 
 
 @dataclass(slots=True, eq=False)
 class _Decode:
-    """Ids whose text is wanted; the text or why there is none."""
+    """A pending decode and its text or error."""
 
     ids: list[int]
     text: str | MeshdError | None = None
 
 
 class TextEngine:
-    """`Text` by a child process. Make it with `TextEngine.start`."""
+    """`Text` backed by a child process. Make it with `TextEngine.start`."""
 
     def __init__(self, nursery: trio.Nursery, folder: Path, log: Callable[[str], None]) -> None:
         self._nursery = nursery
@@ -61,7 +60,7 @@ class TextEngine:
         self._template = TemplateFacts()
         self._template_hangs = False
         self._closed = False
-        self._decodes: list[_Decode] = []  # that wait: whoever has the lock next asks for all of them
+        self._decodes: list[_Decode] = []  # pending; the next lock holder decodes them all
 
     @classmethod
     async def start(cls, nursery: trio.Nursery, folder: Path, *, log: Callable[[str], None]) -> TextEngine:
@@ -107,7 +106,7 @@ class TextEngine:
                 self._decodes.remove(wanted)
         if isinstance(wanted.text, MeshdError):
             raise wanted.text
-        if wanted.text is None:  # whoever asked for it together with his own came to grief
+        if wanted.text is None:  # the task that took this batch failed
             raise EngineFailed("the text worker gave no text")
         return wanted.text
 
@@ -119,7 +118,7 @@ class TextEngine:
             await child.aclose()
 
     async def _decode_all(self) -> None:
-        """One call for all answers that have new tokens: they come with one step of the engine, so they come together."""
+        """Decode all pending ids in one call. Tokens from one engine step arrive together."""
         wanted, self._decodes = self._decodes, []
         request = wire.Decode([each.ids for each in wanted])
         texts: Sequence[str | wire.TextError | MeshdError]
@@ -152,7 +151,7 @@ class TextEngine:
         return answer
 
     async def _answered(self, data: bytes, limit_s: float) -> wire.TextAnswer:
-        """The answer, from a new child where the old one has died meanwhile: every call may be made twice."""
+        """Return the answer, retrying once with a new child if the old one died. Calls are idempotent."""
         for last in (False, True):
             if self._closed:
                 raise EngineFailed("the text worker has been stopped")
@@ -171,7 +170,7 @@ class TextEngine:
             try:
                 found = await self._exchange(wire.pack(wire.Inspect()), TEMPLATE_S)
             except _Slow:
-                # A template that does not even finish two lines: the tokenizer is still good for raw text.
+                # The template hangs even on two messages, but the tokenizer still works for raw text.
                 self._template_hangs = True
                 await self._spawn_one()
             except EOFError as end:
@@ -183,7 +182,7 @@ class TextEngine:
     async def _spawn_one(self) -> None:
         try:
             self._child = await Child.start(self._nursery, _MODULE, [str(self._folder)], log=self._log)
-        except OSError as error:  # no descriptor or no memory is left: the next call may find some
+        except OSError as error:  # out of descriptors or memory; the next call retries
             raise EngineFailed(f"the text worker did not start: {error}") from error
         self._buffer.clear()
         try:
@@ -199,7 +198,7 @@ class TextEngine:
         self._template = TemplateFacts(facts.variables, thinks=facts.thinks)
 
     async def _exchange(self, data: bytes, limit_s: float) -> wire.TextAnswer:
-        """Raises _Slow (and kills the child) or EOFError with the child's last words."""
+        """Make one call. Raises _Slow (and kills the child) or EOFError with its exit reason."""
         child = self._child
         assert child is not None  # noqa: S101  # the callers start one
         try:
@@ -229,7 +228,7 @@ class TextEngine:
 
 
 def _too_slow(op: str, limit_s: float) -> MeshdError:
-    """A template is the model's program run on the caller's messages; the rest is ours."""
+    """Return the timeout error: a caller error for a template run on the caller's messages, else an engine error."""
     if op == "chat":
         return CallerError(
             f"the model's chat template did not finish these messages in {limit_s:.1f} s", param="messages"

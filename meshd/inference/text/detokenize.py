@@ -1,13 +1,13 @@
 """From token ids to the text a client may see: incremental detokenising, stop strings and reasoning blocks, pure.
 
-Decoding token by token is wrong: one character may take several tokens, and some decoders look at a token's neighbours. So
-the difference of two decodes over a small suffix of the ids is taken, and a trailing U+FFFD is held back while its character
-can still complete. The decoding itself is somebody else's: `Detokenizer.add` says which id lists to decode,
-`Detokenizer.feed` takes their texts.
+Decoding token by token is wrong: one character may take several tokens, and some decoders look at a token's neighbours. So the
+difference of two decodes over a small suffix of the ids is taken, and a trailing U+FFFD is held back while its character can
+still complete. The caller does the decoding: `Detokenizer.add` returns the id lists to decode, `Detokenizer.feed` takes their
+texts.
 
 Invariants: the deltas, joined, are the one-shot decode cut before the first stop string, whatever the division into feeds
-(tokenizers with byte fallback excepted, see `HELD`); no delta ends with a U+FFFD that a later token could still complete;
-text that could be the beginning of a stop string is held back; nothing after a stop string is ever returned.
+(tokenizers with byte fallback excepted, see `HELD`); no delta ends with a U+FFFD that a later token could still complete; text
+that could be the beginning of a stop string is held back; nothing after a stop string is ever returned.
 """
 
 from __future__ import annotations
@@ -20,11 +20,9 @@ HELD = 3
 show one per byte, and a UTF-8 character lacks at most its fourth byte after three. (The latter also turn a complete character
 to U+FFFD while the next one is incomplete: such a text does not extend what was shown, and waits.)"""
 
-_CONTEXT = (
-    6  # ids kept in front of new ones: enough for a character of single bytes and for a leading space to be decided
-)
+_CONTEXT = 6  # context before new ids: enough to resolve a multi-byte character or a leading space
 _SHIFT = 16  # a window longer than this is shortened when its text is complete
-_FORCE = 64  # after so many feeds without a complete text it is taken as it is: bytes that are no text at all
+_FORCE = 64  # release incomplete text after this many feeds: the bytes are not valid text
 
 REPLACEMENT = "\ufffd"
 
@@ -35,8 +33,8 @@ THINK_END: Final = "</think>"
 class StopStrings:
     """Cuts text before the first stop string, across any division into pieces.
 
-    Of several stop strings the one that *ends* first wins (the longer one among those): that is what a reader who sees the
-    text character by character decides, so the division into tokens cannot matter.
+    The stop string that *ends* first wins, and the longer one on a tie. This matches a character-by-character scan, so token
+    boundaries cannot matter.
     """
 
     def __init__(self, stops: Sequence[str] = ()) -> None:
@@ -62,13 +60,13 @@ class StopStrings:
         return held[:cut]
 
     def finish(self) -> str:
-        """What was held back: no more text comes."""
+        """Flush the held text at the end of the answer."""
         held, self._held = self._held, ""
         return held
 
 
 def _overlap(text: str, stop: str) -> int:
-    """The length of the longest end of ``text`` that is a proper beginning of ``stop``."""
+    """Return the length of the longest suffix of ``text`` that is a proper prefix of ``stop``."""
     for length in range(min(len(text), len(stop) - 1), 0, -1):
         if text.endswith(stop[:length]):
             return length
@@ -76,8 +74,11 @@ def _overlap(text: str, stop: str) -> int:
 
 
 class Detokenizer:
-    """The text of one answer. Use: ``delta = d.feed([await text.decode(ids) for ids in d.add(new_ids)])``; at the end
-    ``d.finish()``. ``stopped`` says that a stop string was met: what follows is not wanted."""
+    """Incremental detokenizer for one answer.
+
+    Call ``delta = d.feed([await text.decode(ids) for ids in d.add(new_ids)])``, and ``d.finish()`` at the end. ``stopped`` is
+    true after a stop string; later text is discarded.
+    """
 
     def __init__(self, stops: Sequence[str] = ()) -> None:
         self._stops = StopStrings(stops)
@@ -139,14 +140,16 @@ class Detokenizer:
 
 
 class Reasoning:
-    """Divides an answer into the reasoning in a ``<think>`` block at its beginning and the text after it, across any division
-    into pieces. ``opened``: the prompt ended in ``<think>``, so the answer begins inside the block. White space around the block
-    and at its edges is left out."""
+    """Streaming parser that separates a leading ``<think>`` block (reasoning) from the answer's text.
+
+    ``opened``: the prompt ended in ``<think>``, so the answer starts inside the block. Whitespace around the block and at its
+    edges is dropped.
+    """
 
     def __init__(self, *, opened: bool) -> None:
         self._at: Literal["start", "block", "gap", "text"] = "block" if opened else "start"
         self._held = ""
-        self._shown = False  # some of the block
+        self._shown = False  # part of the block was returned
 
     def push(self, text: str) -> tuple[str, str]:
         """New reasoning and new text that are safe to show now."""
@@ -168,7 +171,7 @@ class Reasoning:
         return thought, rest
 
     def finish(self) -> tuple[str, str]:
-        """What was held back: no more text comes."""
+        """Flush the held text at the end of the answer."""
         held, self._held = self._held, ""
         return (held.rstrip(), "") if self._at == "block" else ("", held)
 

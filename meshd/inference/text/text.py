@@ -1,4 +1,4 @@
-"""What turns text into token ids and back: the contract of the text worker and of the hash model's bytes."""
+"""The `Text` contract (tokenizer and chat template), and its byte-level implementation for the hash model."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from meshd.errors import CallerError
 
 @dataclass(frozen=True, slots=True)
 class TemplateFacts:
-    """What a chat template can be asked for: ``variables`` that it reads beside the messages, and the values of
-    ``reasoning_effort`` that it accepts. ``thinks``: it knows ``<think>`` blocks, so answers may hold reasoning."""
+    """A chat template's capabilities: ``variables`` that it reads beside the messages, and the values of ``reasoning_effort``
+    that it accepts. ``thinks``: it knows ``<think>`` blocks, so answers may hold reasoning."""
 
     variables: frozenset[str] = frozenset()
     efforts: frozenset[str] = frozenset()
@@ -50,11 +50,8 @@ class Text(Protocol):
 
 
 # --- the rehearsal model ----------------------------------------------------------------------------------------------
-# The rehearsal model's text: one id per UTF-8 byte and a template that only writes roles and contents down.
-#
-# Ids 0..255 are bytes in; the head emits 32..126, so whatever comes out is ASCII. No end token, no begin token, hence nothing
-# in a message can become a control token. Implements `meshd.inference.text.text.Text`. Errors: CallerError for messages that
-# are not a role and a text.
+# One id per UTF-8 byte, and a template that only lists roles and contents. The head emits 32..126, so output is ASCII. There are
+# no begin or end tokens, so a message cannot inject one. A message without a text role and content raises CallerError.
 
 
 class HashText:

@@ -1,11 +1,11 @@
-"""The daemon's side of an engine worker: `Engine` by a child process that computes the layers (`engines.py` says with what).
+"""The daemon's client of an engine worker: implements `Engine` with a child process (see `engines.py`).
 
-Owns the child, the link to it and the translation of calls. Decides nothing: who loads what and when to start again is the
-daemon's; it learns from `closed` that a worker has died and starts another with the next generation.
+Owns the child, its link and the encoding of calls. The daemon decides what to load, and replaces a dead worker with one of the
+next generation. `closed` waits for the worker's exit.
 
-Invariants: every pending and later call of a dead worker raises EngineFailed with the worker's last words; a call that is
-cancelled is withdrawn from the worker; weights that cannot fit are refused before a process is started.
-Units: bytes, seconds. Errors of `spawn`: DoesNotFit, ModelRefused, EngineFailed.
+Invariants: all pending and later calls to a dead worker raise EngineFailed with its exit reason. A cancelled call is withdrawn
+from the worker. Weights that cannot fit are refused before a process starts. Units: bytes, seconds. `spawn` raises DoesNotFit,
+ModelRefused or EngineFailed.
 """
 
 from __future__ import annotations
@@ -35,21 +35,23 @@ from meshd.links.link import LinkTiming, PeerLink, PeerStream
 from meshd.links.multiplex import Multiplexer
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, SessionId
 
-_STALLED_S: Final = 300.0  # loading makes progress or has failed: one tensor never takes that long to page in
+_STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this long to page in
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
 _TIMING: Final = LinkTiming(idle_ping_s=0.25, idle_silence_s=30.0)
-"""A ping costs 0.1 ms, and a hop's answer to its own pings carries what the last one told. Silence of a process on the same
-device is a matter of load: half a minute of it means that the process is stopped."""
+"""A ping costs 0.1 ms, and the hop passes on the latest result in its own pongs. Load can silence a local process briefly; half a
+minute of silence means it is stopped."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerOptions:
-    """How a worker computes and what it may take. ``memory_bytes`` is all of it: runtime, weights, KV (None: not limited).
-    ``kv_bytes`` shrinks to what the weights leave."""
+    """A worker's settings and limits.
+
+    ``memory_bytes`` covers runtime, weights, KV (None: not limited). ``kv_bytes`` shrinks to what the weights leave.
+    """
 
     dtype: str = "auto"
     threads: int = 0  # 0: physical cores minus one
@@ -60,14 +62,14 @@ class WorkerOptions:
     max_batch: int = 32
     prefill_rows: int = 128
     max_queue: int = 256
-    prefix_bytes: int | None = None  # of ``kv_bytes``, for the beginnings of prompts (None: half)
+    prefix_bytes: int | None = None  # part of ``kv_bytes`` for the prefix cache (None: half)
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
-    gpu: str = ""  # its name in the engine's library; "": the processor
+    gpu: str = ""  # its name in the engine's library; "": the CPU
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
-    """What to tell the worker. Raises DoesNotFit, saying by how much."""
+    """Build the worker's config. Raises DoesNotFit with the shortfall."""
     weights = _weight_bytes(spec, layers, options.dtype)
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
@@ -113,19 +115,19 @@ def _mb(size_bytes: int) -> int:
 
 
 def _default_threads() -> int:
-    """One core is the daemon's."""
+    """Leave one core to the daemon."""
     return max(1, device.cores() - 1)
 
 
 class WorkerEngine:
-    """`Engine` by a worker process. Make it with `WorkerEngine.spawn`."""
+    """`Engine` backed by a worker process. Make it with `WorkerEngine.spawn`."""
 
     def __init__(self, child: Child, link: PeerLink, info: EngineInfo) -> None:
         self._child = child
         self._link = link
         self._info = info
         self._closing = False
-        self._orphans: dict[int, Settle] = {}  # runs whose link broke wait for the worker's last words
+        self._orphans: dict[int, Settle] = {}  # runs whose link broke, awaiting the worker's exit reason
 
     @classmethod
     async def spawn(
@@ -155,7 +157,7 @@ class WorkerEngine:
                 child.stream,
                 Multiplexer(dialler=True),
                 NodeId("engine"),
-                accept=PeerStream.cancel,  # a worker answers, it never asks
+                accept=PeerStream.cancel,  # a worker never opens a stream
                 timing=_TIMING,
             )
             nursery.start_soon(_serve, link, child)
@@ -194,13 +196,13 @@ class WorkerEngine:
         except BadFrame:
             health = EngineHealth()
         if self._alive:
-            # Pings come four times a second: a process that does not answer for longer is as good as busy.
+            # Pings go out four times a second; longer silence counts as busy time.
             silent_ms = (trio.current_time() - self._link.last_heard) * 1e3
             return health if silent_ms < _SILENT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
         return replace(health, alive=False, busy_ms=0.0, reason=self._why())
 
     async def closed(self) -> str:
-        """Wait until the worker is gone; why."""
+        """Wait for the worker to exit; return the reason."""
         await self._child.gone.wait()
         return self._why()
 
@@ -265,10 +267,10 @@ class WorkerEngine:
         return messages.Positions.read_untrusted(await self._call(opening.message())).have
 
     def drop(self, session: SessionId) -> None:
-        """Sent before this returns: whatever is asked next finds the room that this gives back, and the prompt kept."""
+        """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""
         if not self._alive:
             return
-        with contextlib.suppress(MeshdError):  # an idle session gives way to others, too, only later
+        with contextlib.suppress(MeshdError):  # the session is then evicted later, as idle
             self._link.start(messages.DropSession(session).message(), last=True).tell(_nothing)
 
     async def aclose(self) -> None:
@@ -296,13 +298,13 @@ class WorkerEngine:
 
 
 async def _serve(link: PeerLink, child: Child) -> None:
-    """Run the link; a worker without one is of no use."""
+    """Run the link, then stop the worker."""
     await link.run()
     await _last_words(child)
 
 
 async def _last_words(child: Child) -> None:
-    """Let a worker whose link broke die by itself, so that its own reason is kept; then make sure."""
+    """Let a worker whose link broke exit by itself, to keep its exit reason; then kill it."""
     with trio.CancelScope(shield=True):
         with trio.move_on_after(_DYING_S):
             await child.gone.wait()
@@ -341,7 +343,7 @@ async def _loaded(stream: Stream, progress: Callable[[float], None]) -> messages
 
 
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
-    """Read by the arithmetic libraries when they are imported, so it cannot be set any later."""
+    """Return the worker's environment. The math libraries read it at import, so it cannot be set later."""
     threads = str(config.threads)
     return {
         # Threads that spin while they wait take the processor from the daemon and from other workers (measured: 137 ms

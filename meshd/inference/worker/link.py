@@ -1,12 +1,12 @@
-"""The worker's end of the socketpair: the same frames as between peers, driven by two threads around one computing thread.
+"""The worker's end of the socketpair: peer framing on a reader and a writer thread, and the health counters.
 
 The reader thread decodes frames, answers PING at once (so a worker deep in a matrix product is *busy*, not silent) and queues
-whole messages. Whoever has something to say writes what the socket takes without waiting, which is nearly always all of it; the
-writer thread does the waiting for the rest. Only the computing thread calls `take`, `reply` and `fail`; those never block on the
-socket, so a daemon that reads slowly cannot stop the arithmetic.
+whole messages. A sending thread writes what the socket accepts without blocking, nearly always everything. The writer thread
+sends the rest. Only the computing thread calls `take`, `reply` and `fail`; those never block on the socket, so a daemon that
+reads slowly cannot stop the arithmetic.
 
 Invariants: one lock guards the multiplexer and the queue; what may be queued is bounded by the multiplexer (streams, unread
-bytes). Any end of the socket, or bytes that are no frames, closes the link: `take` then raises EOFError.
+bytes). EOF or a malformed frame closes the link: `take` then raises EOFError.
 """
 
 from __future__ import annotations
@@ -37,14 +37,17 @@ class WorkerCall(Struct, frozen=True):
 
 
 class Withdrawn(Struct, frozen=True):
-    """Nobody waits for the answer on ``stream`` any more."""
+    """The daemon cancelled the call on ``stream``."""
 
     stream: int
 
 
 class WorkerLink:
-    """The link of one worker. ``state`` makes what a PONG carries, in the reader's thread: it must be quick and not lock.
-    ``on_end`` is called there when the daemon is gone, for a worker that has no turn in which to notice."""
+    """A worker's link to the daemon.
+
+    Both callbacks run in the reader thread. ``state`` builds the PONG payload and must be fast and lock-free. ``on_end`` is
+    called when the daemon is gone, because a busy worker would not notice.
+    """
 
     def __init__(
         self,
@@ -86,13 +89,13 @@ class WorkerLink:
             return taken
 
     def send(self, stream: int, message: Message) -> None:
-        """A message that is not the last on its stream."""
+        """Send a message and keep the stream open."""
         with self._writable:
             self._mux.send(stream, message)
             self._flush()
 
     def reply(self, stream: int, message: Message | None = None) -> None:
-        """The answer, and the end of the stream."""
+        """Send the answer and end the stream."""
         with self._writable:
             if message is not None:
                 self._mux.send(stream, message)
@@ -100,7 +103,7 @@ class WorkerLink:
             self._flush()
 
     def fail(self, stream: int, error: Exception) -> None:
-        """The answer is an error."""
+        """Answer with an error."""
         with self._writable:
             self._mux.fail(stream, error)
             self._flush()
@@ -120,7 +123,7 @@ class WorkerLink:
                     self._arrived.notify()
                     self._flush()
         except (OSError, BadFrame):
-            pass  # the daemon is gone or speaks no frames: either way there is nobody to answer
+            pass  # the daemon is gone or sent a malformed frame
         finally:
             self._close()
             self._on_end()
@@ -168,10 +171,8 @@ class WorkerLink:
 
 
 # --- health -----------------------------------------------------------------------------------------------------------
-# How the worker is, for PONG: written by the computing thread, read by the link's reader thread.
-#
-# Plain attributes of immutable values, so reading needs no lock. ``tick`` counts turns of the computing loop (an idle loop
-# turns too): with ``busy_ms`` it tells a long computation from a stuck one.
+# The computing thread writes these, and the reader thread reads them for PONG. The values are immutable, so no lock is needed.
+# ``tick`` counts loop turns, idle ones too. With ``busy_ms`` it distinguishes a long computation from a stuck one.
 
 
 class Vitals:
@@ -203,7 +204,7 @@ class Vitals:
         self._busy_since = None
 
     def generated(self, tokens: int) -> None:
-        """Rows behind the prompt were computed: tokens of answers, over the last seconds."""
+        """Add generated tokens to the throughput window."""
         now = self._clock()
         self._rate.add(tokens, now)
         self.tokens_per_s = self._rate.per_s(now)

@@ -1,14 +1,13 @@
-"""The computing thread of an engine worker: take calls, decide a tick, compute it, answer.
+"""The main loop of an engine worker: receive calls, schedule a tick, compute it, reply.
 
-Owns the runs in progress. The order is `inference/scheduler.py`'s, memory is `sessions.py`'s, arithmetic the stage's; this module
-only joins them. Every engine with a worker of its own uses it, so rows are numpy arrays here (`stage.py`).
+Owns the runs in progress, and joins `inference/scheduler.py` (order), `sessions.py` (memory) and the stage (arithmetic). All
+worker engines share it, so rows are numpy arrays (`stage.py`).
 
-A lone session over the whole model is run one step ahead: the token that was just drawn is computed while it travels to the entry
-and comes back as the next run. No caller can tell, but by the time.
+A lone session over the whole model runs one step ahead: the sampled token is computed during its round trip to the entry. This
+changes only the timing.
 
-Invariants: every call gets exactly one answer on its stream, rows or an error. One bad run never hurts its company: when a
-step over several sessions raises, each is computed again alone, and only those that raise again fail. A run that was withdrawn
-is dropped at the next tick's border.
+Invariants: every call gets exactly one answer on its stream, rows or an error. A bad run never fails its batch: if a batched step
+raises, each run is retried alone. A withdrawn run is dropped before the next tick.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
-_NEWEST = 0.3  # how much the newest chunk says about this device's present speed
+_NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
 _MAX_STATELESS = 16
 _MAX_STATELESS_ROWS = 8192
 
@@ -87,7 +86,7 @@ class _Ahead:
 
 
 class Loop:
-    """One worker at work. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured."""
+    """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured."""
 
     def __init__(
         self,
@@ -116,8 +115,8 @@ class Loop:
                 max_queue=config.max_queue,
             )
         )
-        self._gathering = BatchWindow()
-        self._most_bytes = 0  # of sessions, since memory was last given back
+        self._window = BatchWindow()
+        self._most_bytes = 0  # peak session memory since the last trim
         self._runs: dict[int, _Running] = {}
         self._drawn: _Running | None = None  # the last run of this turn that was answered with one token
         self._ahead: _Ahead | None = None
@@ -130,7 +129,7 @@ class Loop:
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
 
     def run_forever(self) -> None:
-        """Until the daemon is gone (EOFError)."""
+        """Run until the daemon is gone (EOFError)."""
         while True:
             self.turn()
 
@@ -149,7 +148,7 @@ class Loop:
         self._report(tokens)
 
     def _listen(self) -> None:
-        """Take what has arrived, and what is worth waiting for."""
+        """Accept calls until the batch window closes."""
         idle = not self._runs and not self._stateless
         arrivals = self._answers.take(_IDLE_TURN_S if idle else 0.0)
         if idle and not arrivals:
@@ -160,18 +159,18 @@ class Loop:
                     self._withdraw(arrival.stream)
                 else:
                     self._accept(arrival)
-            wait_s = self._gathering.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
+            wait_s = self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
             arrivals = self._answers.take(wait_s) if wait_s > 0.0 else ()
             if not arrivals:
                 return
 
     def _tick(self) -> int:
-        """Compute what is due; how many rows of it were tokens of answers."""
-        began, gathering = self._clock(), self._gathering
+        """Compute the next batch; return its number of decode rows."""
+        began, window = self._clock(), self._window
         waiting = self._batcher.decoding
-        company = bool(waiting) or gathering.in_company(began)
-        step_ms = gathering.step_s * 1e3 if company and gathering.step_s else None
-        decoding = gathering.share(began, waiting)
+        company = bool(waiting) or window.in_company(began)
+        step_ms = window.step_s * 1e3 if company and window.step_s else None
+        decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
         slices = self._batcher.take(most, decoding)
         if not slices:
@@ -180,11 +179,11 @@ class Loop:
         decoders = [self._runs[piece.tag].run.session for piece in slices if piece.n <= short and piece.last]
         tokens = self._compute(slices)
         now = self._clock()
-        gathering.ticked(decoders, now, now - began, alone=len(decoders) == len(slices))
+        window.ticked(decoders, now, now - began, alone=len(decoders) == len(slices))
         return tokens
 
     def _rest(self) -> None:
-        """Nobody asks for anything: return the memory of sessions that have gone."""
+        """When idle, release the memory of ended sessions."""
         self._void_ahead()
         if not self._sessions and self._stage.rest():
             self._sessions.prefixes.release(self._sessions.prefixes.used_bytes)
@@ -244,10 +243,10 @@ class Loop:
         self._batcher.offer(call.stream, run.session, start=run.start, n=run.n, emit=run.emit, size_bytes=len(run.rows))
         self._runs[call.stream] = running
         if run.n <= self._batcher.limits.short_rows:
-            self._gathering.arrived(run.session, call.arrived)
+            self._window.arrived(run.session, call.arrived)
 
     def _known(self, run: Run, rows: Array) -> Array | None:
-        """What comes out of the row of ``run``, if it ends a prompt that was computed before and is the same, bit for bit."""
+        """Return the cached output if ``run`` is the bit-identical last row of a cached prompt."""
         last = self._sessions.recall(run.session, run.layers, run.start) if run.n == run.emit == 1 else None
         if last is None or last.drawn != (run.sampling is not None) or not np.array_equal(last.row, rows):
             return None
@@ -268,7 +267,7 @@ class Loop:
         self._check_held(opening.layers)
         facts = (*self._facts, str(opening.layers), opening.tenant)
         chain = chain_of(facts, opening.ids, self._stage.block_rows)
-        if not self._stage.splits_blocks:  # the last row is asked for, and its whole block with it
+        if not self._stage.splits_blocks:  # the last row must be computed, and so must its whole block
             chain = chain.computed(usable_tokens(opening.ids))
         have = self._sessions.begin(
             opening.session,
@@ -317,7 +316,7 @@ class Loop:
     # --- one step ahead ---------------------------------------------------------------------------------------------
 
     def _run_ahead(self) -> int:
-        """Compute the token that was just drawn, if there is nothing else to do; how many were computed."""
+        """Compute the token that was just drawn, if there is nothing else to do; return the count."""
         drawn, self._drawn = self._drawn, None
         if drawn is None or not self._stage.runs_ahead or self._runs or len(self._sessions) != 1:
             return 0
@@ -329,18 +328,20 @@ class Loop:
         began = self._clock()
         try:
             (logits,) = self._stage.step(run.layers, [item], logits=True)
-        except Exception:  # noqa: BLE001  # the run that asks for this step meets the same error, and is told
+        except Exception:  # noqa: BLE001  # the run that asks for this step will get the same error
             return 0
         now = self._clock()
         self._ahead = _Ahead(run.session, item, logits, (now - began) * 1e3)
         self._sessions.touch(run.session, now)
-        self._gathering.ticked([run.session], now, now - began, alone=True)
+        self._window.ticked([run.session], now, now - began, alone=True)
         self._vitals.rows += 1
         return 1
 
     def _take_ahead(self, running: _Running) -> Array | None:
-        """The logits of a run that was computed ahead. Another run of that session pays for the step that it voids: so the entry
-        learns what its drafts cost."""
+        """Return the run's precomputed logits, if any.
+
+        A different run of that session is charged for the discarded step, so the entry learns what its drafts cost.
+        """
         ahead, run = self._ahead, running.run
         if ahead is None or ahead.session != run.session:
             return None
@@ -361,7 +362,7 @@ class Loop:
     # --- what is computed ---------------------------------------------------------------------------------------------
 
     def _compute(self, slices: list[Slice[int]]) -> int:
-        """Compute one tick; how many rows of it were tokens of answers."""
+        """Compute one tick; return its number of decode rows."""
         alike: dict[tuple[LayerRange, bool], list[Slice[int]]] = {}
         for piece in slices:
             run = self._runs[piece.tag].run
@@ -380,7 +381,7 @@ class Loop:
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
-        except Exception as error:  # noqa: BLE001  # retried alone: the one that cannot be computed fails, nobody else
+        except Exception as error:  # noqa: BLE001  # retried alone: only the bad run fails
             if len(ready) == 1:
                 self._fail(ready[0][0].tag, error)
                 return 0
@@ -403,7 +404,7 @@ class Loop:
         running = self._runs[piece.tag]
         run = running.run
         start = run.start + piece.first
-        # The whole rest is asked for: room is granted before the first chunk or not at all.
+        # Reserve for all remaining rows: memory is granted before the first chunk or not at all.
         session = self._sessions.open(
             run.session,
             run.layers,
@@ -491,5 +492,5 @@ def _check_rows(n: int, most: int) -> None:
 
 
 def _last_row(row: Array, output: Array, run: Run) -> LastRow:
-    """Copied: both are parts of what a whole batch came in and went out with."""
+    """Copy both rows, which are views into a whole batch's arrays."""
     return LastRow(row.copy(), output.copy(), run.sampling is not None, row.nbytes + output.nbytes)

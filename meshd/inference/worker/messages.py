@@ -24,7 +24,7 @@ _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
 
 
 class WorkerConfig(Packed, frozen=True):
-    """What a worker loads and how far it may go. ``kv_budget_bytes`` covers KV and boundary log of all its sessions,
+    """What a worker loads and its limits. ``kv_budget_bytes`` covers KV and boundary log of all its sessions,
     ``private_budget_bytes`` copies of weights (None: no limit)."""
 
     KIND = "load"
@@ -42,14 +42,14 @@ class WorkerConfig(Packed, frozen=True):
     prefill_rows: int = 128
     max_queue: int = 256
     digest: str = ""
-    prefix_bytes: int = 0  # of kv_budget_bytes, for the beginnings of prompts
+    prefix_bytes: int = 0  # part of kv_budget_bytes for the prefix cache
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
-    gpu: str = ""  # its name in the engine's library; "": the processor
+    gpu: str = ""  # its name in the engine's library; "": the CPU
 
 
 class Loaded(Packed, frozen=True):
-    """What a worker found out about what it loaded."""
+    """The properties of a loaded stage."""
 
     KIND = "loaded"
 

@@ -1,8 +1,8 @@
-"""A worker's private memory: large pages for what it streams through at every token, and giving back what it no longer needs.
+"""A worker's private memory: transparent huge pages for the weights, and trimming of the heap.
 
-A step reads every weight once, so nearly each of its small pages costs a look-up that misses. Measured on one thread: products
-are 1.15 times as fast from pages of 2 MB as from pages of 4 KB. The system is asked once, after loading, for those stretches of
-private memory that are nearly full anyway; it copies them. Linux only, best effort: elsewhere nothing happens.
+A step reads every weight once, so nearly every small page is a TLB miss. Matrix products are 1.15 times as fast on 2 MB pages as
+on 4 KB pages (measured on one thread). Once after loading, the kernel is asked to copy nearly full regions into huge pages. Linux
+only, best effort.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from typing import BinaryIO, Final
 _HUGE: Final = 2 << 20
 _PAGE: Final = 4 << 10
 _PRESENT: Final = 1 << 63
-_FULL: Final = 0.9  # of a stretch's small pages: more would only take memory
+_FULL: Final = 0.9  # resident share of a region; collapsing sparser ones wastes memory
 _MADV_COLLAPSE: Final = 25
 
 
 def give_back() -> None:
     """Return to the system what has been freed: glibc keeps it otherwise, 60-90 MB of it after loading (measured)."""
-    with contextlib.suppress(OSError, AttributeError):  # another libc has no such call, and no such habit
+    with contextlib.suppress(OSError, AttributeError):  # other libcs neither have nor need this call
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def collapse() -> int:
-    """Give private memory large pages where it is dense; how many bytes got them."""
+    """Collapse dense private memory into huge pages; return the bytes collapsed."""
     with contextlib.suppress(OSError, AttributeError, ValueError):
         madvise = ctypes.CDLL(None, use_errno=True).madvise
         madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
@@ -43,7 +43,7 @@ def collapse() -> int:
 
 
 def _blocks(line: str) -> range:
-    """Where the large pages of a private, writable mapping without a file would begin."""
+    """Return the huge page addresses of a private, writable, anonymous mapping."""
     fields = line.split()
     if "w" not in fields[1] or "p" not in fields[1] or (len(fields) > 5 and fields[5] != "[heap]"):
         return range(0)

@@ -1,8 +1,8 @@
-"""An engine worker's process, whatever computes in it: its socket, its manners, its first call.
+"""The entry point of every engine worker: socket, process priorities and the first call.
 
 Spawned by exec from the daemon (`inference/worker/client.py`) as ``python -m MODULE FD``, FD being its end of a socketpair. It
-ends when the socket does: no parent-death signal, which with threads fires when the *thread* that forked ends. Its first message
-is LOAD; what it says on stderr goes to the daemon's log, the last line being the reason if it dies.
+exits when the socket closes. A parent-death signal is not used, because it fires when the forking *thread* ends. The first
+message is LOAD. Stderr goes to the daemon's log, and its last line is the exit reason.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], "tuple[Stage, messages.Loaded]"]
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: PINGs are answered meanwhile."""
 
-_NICE = 5  # below the daemon, whose beats go before arithmetic
-_OOM_SCORE = "800"  # a lost worker is a health field, a lost daemon a lost node
+_NICE = 5  # the daemon's heartbeats take priority over compute
+_OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
 def serve(arguments: list[str], load: Load) -> int:
-    """Load and compute until the daemon closes the socket; the exit status."""
+    """Load and compute until the daemon closes the socket; return the exit status."""
     _prepare()
     vitals = Vitals(time.monotonic)
-    # Whatever is being computed or loaded is nobody's any more, and its memory is wanted by the next worker.
+    # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
     link = WorkerLink(socket.socket(fileno=int(arguments[0])), vitals.snapshot, on_end=lambda: os._exit(0))
     link.start()
     with contextlib.suppress(EOFError):
@@ -55,15 +55,17 @@ def serve(arguments: list[str], load: Load) -> int:
 
 
 def _prepare() -> None:
-    """Leave Ctrl-C to the daemon, and go before it when memory runs out. Best effort: not every system has the latter."""
+    """Leave Ctrl-C to the daemon and, where supported, make the OOM killer pick this process first."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE)
 
 
 def _step_back() -> None:
-    """Yield to others in processor time from now on. Loading does not: the room waits for it, and beside a busy program it would
-    take many times as long. On Linux each thread has a priority of its own."""
+    """Lower the CPU priority of every thread (Linux sets it per thread).
+
+    Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
+    """
     tasks = Path("/proc/self/task")
     threads = [int(task.name) for task in tasks.iterdir()] if tasks.is_dir() else [0]
     with contextlib.suppress(AttributeError):  # Windows
@@ -81,7 +83,7 @@ def _first_call(link: WorkerLink) -> WorkerCall:
 
 
 def _wait_for_end(link: WorkerLink) -> None:
-    """After a refusal: stay until the daemon has read it. Ends by EOFError."""
+    """Wait until the daemon has read a refusal and closed the link (EOFError)."""
     while True:
         link.take(60.0)
 
@@ -95,7 +97,7 @@ def _loop(
 
 
 class _Progress:
-    """Tells the daemon how far loading is, in steps of a hundredth: a model has thousands of tensors."""
+    """Sends load progress to the daemon in steps of 1 %, because a model has thousands of tensors."""
 
     def __init__(self, link: WorkerLink, stream: int) -> None:
         self._link = link

@@ -1,10 +1,10 @@
 """Records a model's qspec: ``python -m meshd.inference.worker.record_qspec FOLDER [--out FILE] [--draft FILE]``.
 
-A process of its own, so that whoever pulls a model stays without torch. The golden prompts go through the model in float32,
-read from the folder's files with no more than one large layer, or a few small ones, in memory; the result is renamed into
-place when it is whole. On one device two recordings are equal byte for byte; other devices may differ in the last bits of a
-float (measured: 3e-6), far below what a probe allows. With ``--draft`` an interrupted recording leaves that file, and the next
-one goes on from its last whole layer. A quantised model is then run as it is served, to measure its noise.
+It runs separately, so the process that pulls a model need not import torch. The golden prompts go through the model in float32,
+read from the folder's files with no more than one large layer, or a few small ones, in memory; the result is renamed into place
+when it is whole. On one device two recordings are equal byte for byte; other devices may differ in the last bits of a float
+(measured: 3e-6), far below what a probe allows. With ``--draft`` an interrupted recording leaves that file, and the next one
+resumes from its last whole layer. A quantised model is then run as it is served, to measure its noise.
 
 stdout: a line ``DONE TOTAL`` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
 """
@@ -34,9 +34,9 @@ from meshd.models.qspec import QspecWriter, golden_prompts
 from meshd.models.store import QSPEC_FILE
 from meshd.vocabulary import LayerRange, ModelSpec
 
-_LOCK_WAIT_S: Final = 600.0  # an interrupted recording ends with the layer that it is at
+_LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
 _OWN_PROMPTS, _DRIFT_PROMPTS = 2, 6  # a single layer's noise is nearly the same for all prompts
-_NICE: Final = 5  # whatever this device serves meanwhile goes first
+_NICE: Final = 5  # serving takes priority
 
 
 def record(
@@ -75,8 +75,10 @@ def record(
 
 
 class Recording:
-    """A qspec in the making. ``notes`` has the SHA-256 of each boundary that is written: a process may end at any time, and a
-    power cut may lose what was written."""
+    """A resumable qspec recording.
+
+    ``notes`` holds the SHA-256 of each written boundary: the process may die at any time, and a power cut may lose writes.
+    """
 
     def __init__(self, writer: QspecWriter, notes: Path, prompts: int) -> None:
         self.writer = writer
@@ -87,7 +89,7 @@ class Recording:
         notes.write_text("".join(f"{hashed}\n" for hashed in noted[: self.boundaries]))
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
-        """What enters layer ``boundary``, as it was written."""
+        """Return the recorded input of layer ``boundary``."""
         written = (bytearray(self.writer.rows(number, boundary)) for number in self._prompts)  # writable
         return [np.frombuffer(data, dtype="<f4").reshape(-1, hidden_size) for data in written]
 
@@ -115,7 +117,7 @@ def _fill(
     spec: ModelSpec,
     progress: Callable[[int], None],
 ) -> None:
-    # the last layer comes again, for the head behind it
+    # always recompute the last layer, to get the head with it
     begin = min(max(recording.boundaries - 1, 0), spec.num_layers - 1)
     rows = recording.rows(begin, spec.hidden_size) if recording.boundaries else []
     if begin:
@@ -137,7 +139,7 @@ def _fill(
 
 
 def _measure_noise(recording: Recording, folder: Path, spec: ModelSpec, progress: Callable[[int], None]) -> None:
-    """How far honest rows are from the recorded ones: see `admission.qspec.Noise`."""
+    """Measure how far correct rows deviate from the recorded ones (`admission.qspec.Noise`)."""
     own: list[float] = []
     drift: list[float] = []
     recorded = recording.rows(0, spec.hidden_size)
@@ -147,21 +149,19 @@ def _measure_noise(recording: Recording, folder: Path, spec: ModelSpec, progress
         drifting = [stage.forward(stage.layers, rows) for rows in drifting]
         recorded = recording.rows(stage.layers.end, spec.hidden_size)
         own.append(np.median(_distances(fresh, recorded)))
-        drift.append(
-            np.quantile(_distances(drifting, recorded), 0.75)
-        )  # experts that are chosen otherwise make a long tail
+        drift.append(np.quantile(_distances(drifting, recorded), 0.75))  # different expert choices cause a long tail
         progress(stage.layers.end)
     recording.writer.noise(own, drift)
 
 
 def _distances(got: list[Array], wanted: list[Array]) -> Array:
-    """Relative, of the rows in each prompt's second half: probes compare the last ones."""
+    """Return relative errors over each prompt's second half, because probes compare the last rows."""
     ours, theirs = (np.concatenate([rows[len(rows) // 2 :] for rows in side[: len(got)]]) for side in (got, wanted))
     return np.linalg.norm(ours - theirs, axis=1) / np.maximum(np.linalg.norm(theirs, axis=1), 1e-30)
 
 
 def _float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[Stage]:
-    """All layers from ``start``, a few after a few, by the engine of the model's dtype."""
+    """All layers from ``start``, a few at a time, by the engine of the model's dtype."""
     found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).float32_stages(folder, spec, start)
     return found
 

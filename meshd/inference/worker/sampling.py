@@ -1,14 +1,15 @@
-"""Drawing tokens from logits: the last thing the exit of a chain does.
+"""Sampling tokens from logits: the last thing the exit of a chain does.
 
-Owns the arithmetic of `Sampling`. Knows nothing of sessions or batches: each row is drawn alone, so company changes nothing.
+Owns the arithmetic of `Sampling`. Knows nothing of sessions or batches: each row is drawn alone, so batching cannot change the
+result.
 
 Draws are keyed by (seed, absolute position): the noise of a token is a function of both and of its id, added to the scaled
-logits, and the largest wins (Gumbel-max: exactly a draw from the softmax). So a replay draws the same token, and a replica
-whose logits differ in the last bits almost always does too, which a draw by cumulated probability would not give. Every engine
-that computes logits draws with this module, so the engines of one room draw alike.
+logits, and the largest wins (Gumbel-max: exactly a draw from the softmax). So a replay draws the same token, and a replica whose
+logits differ in the last bits almost always does too, which a draw by cumulative probability would not give. Every engine that
+computes logits draws with this module, so the engines of one room draw alike.
 
-Order: penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution, before all that.
-Ties go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
+Order: penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution, before all that. Ties
+go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from meshd.inference.engine import Choice, Sampling
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 _WIDTHS = (1024, 16384)
-"""So many of the largest logits are looked at for top_p before all are sorted (which takes 12 ms for 49,152)."""
+"""Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
 
 
 def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:
@@ -65,7 +66,7 @@ def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int])
     ids = _candidates(scores, sampling)
     if ids is None:
         return int((scores + _gumbel(sampling.seed, position, np.arange(len(scores)))).argmax())
-    ids.sort()  # so that the first of equals is the lowest id
+    ids.sort()  # ties go to the lowest id
     return int(ids[(scores[ids] + _gumbel(sampling.seed, position, ids)).argmax()])
 
 
@@ -92,7 +93,7 @@ def _candidates(scores: Array, sampling: Sampling) -> Array | None:
 
 
 def _nucleus(scores: Array, top_k: int, top_p: float) -> Array:
-    """The top_k largest, and of those the shortest head that reaches top_p."""
+    """Nucleus sampling: return the shortest prefix of the top_k ids that reaches top_p."""
     if top_p >= 1.0:
         return _largest(scores, top_k)
     total = _log_sum(scores if top_k == len(scores) else scores[_largest(scores, top_k)])
@@ -101,12 +102,12 @@ def _nucleus(scores: Array, top_k: int, top_p: float) -> Array:
         reached = np.exp(scores[ids] - total).cumsum()
         if reached[-1] >= top_p:
             break
-    # A token stays when what lies before it has not reached top_p yet; the first one always stays.
+    # Keep a token if the mass before it is below top_p. Always keep the first.
     return ids[: 1 + int((reached[:-1] < top_p).sum())]
 
 
 def _log_sum(scores: Array) -> float:
-    """The logarithm of the exponentials' sum."""
+    """Return the log-sum-exp."""
     largest = float(scores.max())
     return largest + math.log(np.exp(scores - largest).sum())
 

@@ -1,24 +1,21 @@
-"""Which sessions live in this worker, and how much memory they may take.
+"""A worker's KV cache manager: the session table, reservations against one budget, and eviction.
 
-Owns the table of sessions, their reservations against one budget, and who is evicted. Knows no tensors: a session's state (KV
-and boundary log, one object) is made by the function it is given. ``now`` is an argument.
+Independent of tensors and clocks. A given factory makes each session's state (KV and boundary log, one object).
 
 Rules:
 
-* A session reserves its prompt and ``reserve_tokens`` with its first run, and grows by `GROW_TOKENS`; what is granted stays
-  granted, so a running answer is never stopped by a newcomer. Refused: Busy (a refused growth says "full").
-* When space is needed, sessions idle for `IDLE_S` go, the one idle longest first. Losing one costs time, never an answer:
-  its next step is told NeedRows, and the rows come again.
-* A session ends by `drop`, or `SILENT_S` after its last run. Of one that is dropped the prompt is kept, if `begin` told it
-  (`prefix_cache`), and a later session begins with a copy. Of a prompt that was not finished its whole blocks are kept, so that
-  another try goes on from there. What is kept fills only space that no session wants: it goes before any session does, and
-  before anything is refused.
-* With a whole prompt what came out of its last position is kept too: whoever asks the same again (another try, another seed)
-  gets that for the same row, and nothing is computed at all.
-* One session has one state: a run with other layers replaces it (its route has changed).
+* A session's first run reserves its prompt and ``reserve_tokens``. It then grows by `GROW_TOKENS`. Grants are never revoked, so a
+  new session cannot stop a running answer. A refusal raises Busy ("full" for growth).
+* When space is needed, sessions idle for `IDLE_S` are evicted in LRU order. This costs only time: the next step gets NeedRows,
+  and the rows are re-sent.
+* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches the prompt given to `begin` (`prefix_cache`), and
+  later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a retry resumes there.
+* The prefix cache uses only spare memory. It is evicted before any session is evicted or refused.
+* A complete prompt is cached with its last output. A repeat (a retry, another seed) with the same row computes nothing.
+* A session has one state. A run with other layers (a changed route) replaces it.
 
-Invariants: the sum of charges stays within the budget unless a single state outgrew its own reservation (it is charged what
-it really takes). Units: bytes, tokens, seconds.
+Invariant: charges stay within the budget unless a state outgrows its reservation, when it is charged its real size. Units: bytes,
+tokens, seconds.
 """
 
 from __future__ import annotations
@@ -56,11 +53,11 @@ class State(Protocol):
         ...
 
     def bytes_for(self, tokens: int) -> int:
-        """What it will take once it is that long."""
+        """Return the size in bytes at that length."""
         ...
 
     def copy_from(self, source: Any, tokens: int) -> None:
-        """Become the first ``tokens`` positions of another state of the same kind; this one is empty."""
+        """Copy the first ``tokens`` positions of a state of the same kind into this empty one."""
         ...
 
 
@@ -79,7 +76,7 @@ class LastRow:
 
 @dataclass(frozen=True, slots=True)
 class Prompt(Generic[StateT]):
-    """What is kept of an ended session."""
+    """A prefix cache entry."""
 
     state: StateT
     last: LastRow | None
@@ -102,7 +99,7 @@ class WorkerSession(Generic[StateT]):
 
 
 class Sessions(Generic[StateT]):
-    """The table. ``new`` makes an empty state, which takes no memory yet."""
+    """The session table. ``new`` makes an empty state, which takes no memory yet."""
 
     def __init__(
         self,
@@ -117,7 +114,7 @@ class Sessions(Generic[StateT]):
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
-        self._table: OrderedDict[SessionId, WorkerSession[StateT]] = OrderedDict()  # used longest ago first
+        self._table: OrderedDict[SessionId, WorkerSession[StateT]] = OrderedDict()  # in LRU order
 
     def __len__(self) -> int:
         return len(self._table)
@@ -130,9 +127,10 @@ class Sessions(Generic[StateT]):
     def begin(
         self, session: SessionId, layers: LayerRange, chain: PrefixKeys, *, most: int, tokens: int, now: float
     ) -> int:
-        """A session with the prompt ``chain``, of which ``most`` positions may come from what is kept; how many did.
-        Without room for it there are none: whether the session is refused is for its first run to find out. Of the very same
-        prompt the rest is there too, for `recall`."""
+        """Start a session from the prefix cache; return the positions reused, at most ``most``.
+
+        Returns 0 if memory is short: only the first run can be refused. An identical prompt is restored in full, for `recall`.
+        """
         if session in self._table:
             return 0
         self._prompts[session] = chain
@@ -152,14 +150,14 @@ class Sessions(Generic[StateT]):
         return min(have, most)
 
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
-        """What is known to come out of ``position``, which is the last of the session's prompt and computed."""
+        """Return the cached output of ``position``, if that is the prompt's last and is computed."""
         found, chain = self.get(session, layers), self._prompts.get(session)
         if found is None or chain is None or not position + 1 == chain.tokens <= found.state.have:
             return None
         return found.last
 
     def remember(self, session: SessionId, position: int, last: Callable[[], LastRow]) -> None:
-        """``position`` is computed; what came out of it is asked for if the prompt ends there and will be kept."""
+        """Store ``last()`` if the computed ``position`` ends a prompt that will be cached."""
         found, chain = self._table.get(session), self._prompts.get(session)
         if found is not None and chain is not None and position + 1 == chain.tokens and self.prefixes.keeps:
             found.last = last()
@@ -175,7 +173,7 @@ class Sessions(Generic[StateT]):
         reserve_tokens: int,
         now: float,
     ) -> WorkerSession[StateT]:
-        """The session, cut at ``start``, with room up to ``start + n``. Raises NeedRows, Busy."""
+        """Return the session, truncated at ``start``, with room up to ``start + n``. Raises NeedRows, Busy."""
         found = self._table.get(session)
         if found is not None and found.layers != layers:
             self._forget(session)
@@ -194,7 +192,7 @@ class Sessions(Generic[StateT]):
         return found
 
     def touch(self, session: SessionId, now: float) -> None:
-        """The session computed something: it is in use, and charged what it really takes."""
+        """Mark the session as used and charge its real size."""
         found = self._table.get(session)
         if found is None:
             return
@@ -203,7 +201,7 @@ class Sessions(Generic[StateT]):
         self._charge(found, max(found.charge_bytes, found.nbytes))
 
     def drop(self, session: SessionId) -> bool:
-        """Forget a session that has ended, and keep what was computed of its prompt. False when it is not here."""
+        """Free an ended session and cache the computed part of its prompt. False if it is unknown."""
         prompt = self._prompts.pop(session, PrefixKeys())
         found = self._forget(session)
         if found is not None:
@@ -218,7 +216,7 @@ class Sessions(Generic[StateT]):
         return found
 
     def _keep(self, ended: WorkerSession[StateT], chain: PrefixKeys, last: LastRow | None) -> None:
-        """Copied and not taken over: an ended session's buffers are as long as its answer might have become."""
+        """Cache a copy, because the session's own buffers are sized for its longest possible answer."""
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
         if self.prefixes.wants(chain, state.bytes_for(chain.tokens) + more_bytes, ended.last_used):
@@ -227,8 +225,10 @@ class Sessions(Generic[StateT]):
             self.prefixes.release(self.used_bytes + self.prefixes.used_bytes - self.budget_bytes)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:
-        """Forget the sessions that were silent for `SILENT_S` (which ones), and prompts that were not asked for again. A step of
-        those ``waiting`` is in the queue: they are not silent, however long the steps before it take."""
+        """Expire unused prompts and sessions silent for `SILENT_S`; return those sessions.
+
+        Sessions in ``waiting`` have a queued step and never expire, however long it waits.
+        """
         self.prefixes.expire(now)
         gone = [
             session

@@ -29,11 +29,11 @@ class Item:
     rows: Any  # arrays from the loop, tensors inside of the torch stage
 
     def split(self) -> tuple[Item | None, Item | None]:
-        """What of it is prompt and what is answer; None for what is not there."""
+        """Split into prompt and answer rows; None for an empty part."""
         return self.cut(self.prompt_len - self.start)
 
     def cut(self, n: int) -> tuple[Item | None, Item | None]:
-        """Its first ``n`` rows and the others; None for what is not there."""
+        """Split after ``n`` rows; None for an empty part."""
         n = min(max(n, 0), self.n)
         if n in (0, self.n):
             return (self, None) if n else (None, self)
@@ -66,7 +66,7 @@ class Stage(Protocol):
 
     @property
     def block_rows(self) -> int:
-        """Prompts are computed in blocks of so many positions, counted from the beginning."""
+        """The prefill block size; blocks are aligned to position 0."""
         ...
 
     @property
@@ -76,8 +76,10 @@ class Stage(Protocol):
 
     @property
     def runs_ahead(self) -> bool:
-        """True where a lone session's next step is worth computing before it is asked for: a token can be taken back, and rows
-        cost so much that a step with drafts, which would void it, is rare."""
+        """True if a lone session's next step is worth precomputing.
+
+        This needs rollback, and rows so costly that steps with drafts, which discard the result, are rare.
+        """
         ...
 
     def state(self, layers: LayerRange) -> State:
@@ -98,7 +100,7 @@ class Stage(Protocol):
         ...
 
     def embed(self, ids: Array) -> Array:
-        """What enters layer 0."""
+        """Return the embeddings."""
         ...
 
     def forward(self, layers: LayerRange, rows: Array) -> Array:
@@ -111,23 +113,19 @@ class Stage(Protocol):
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------
-# Rows as bytes and as numpy arrays. Owns the check that a body is what its head says. Errors: BadTensor.
-#
-# Numpy has no bfloat16: rows of that dtype are held as their bits, ``uint16``.
+# Conversion between bytes and numpy arrays. A body that does not match its header raises BadTensor. Numpy has no bfloat16, so
+# such rows are held as ``uint16`` bits.
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 LARGEST: Final = 1e8
-"""No residual is larger. The largest activations of published models are some 1e5; what is beyond this is on its way to
-infinity, or bytes of something else."""
+"""Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
 
 ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
-"""What residuals travel as -> how they are held."""
+"""Wire dtype -> numpy dtype."""
 
 _SIGN: Final = np.uint16(0x8000)
-_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(
-    16
-)  # of positive floats the bits are in order, too
+_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)  # positive floats sort like their bits
 
 
 def row_bytes(rows: Array) -> bytes:
@@ -151,8 +149,8 @@ def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Arr
     wanted = n * hidden_size * held.itemsize
     if len(body) != wanted:
         raise BadTensor(f"{n} rows of {hidden_size} {dtype} take {wanted} bytes, not {len(body)}")
-    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)  # a copy of its own: torch wants to write
-    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):  # not for NaN either
+    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)  # copy: torch needs it writable
+    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):  # also rejects NaN
         raise BadTensor("rows that are not finite, or far too large")
     return rows
 

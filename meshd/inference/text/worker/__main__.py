@@ -1,7 +1,7 @@
 """The text worker's process: ``python -m meshd.inference.text.worker FD FOLDER``.
 
-Reads requests from its socket, answers each, and ends when the socket does. It runs a stranger's template, so it gives up what
-it does not need: memory beyond a bound. The time limit is the daemon's, which kills it.
+Reads requests from its socket, answers each, and ends when the socket does. It limits its own memory, because templates are
+untrusted. The daemon enforces the time limit by killing it.
 """
 
 from __future__ import annotations
@@ -80,15 +80,15 @@ def _refusal(error: Exception) -> messages.TextError:
 
 
 def _end_with(sock: socket.socket) -> None:
-    """End when the daemon is gone, also from within a template that never ends."""
+    """Exit when the daemon is gone, even while a template hangs."""
     poll = select.poll()
-    poll.register(sock, 0)  # nothing asked for: only the other end's hanging up is told
+    poll.register(sock, 0)  # empty mask: only a hang-up is reported
     poll.poll()
     os._exit(0)
 
 
 def _limit_memory() -> None:
-    """A template can build a string of any size in one step; better this process than the device."""
+    """Limit memory: a template can build a string of any size in one step and exhaust the device."""
     with contextlib.suppress(ImportError, OSError, ValueError):
         import resource  # noqa: PLC0415  # not on every platform
 

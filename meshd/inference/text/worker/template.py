@@ -1,14 +1,14 @@
 """A model's chat template, run in jinja2's immutable sandbox with the conventions of the Hub.
 
-Owns rendering only: tokens are `tokenizer.py`'s. The time limit is the daemon's: whoever runs a stranger's program cannot stop
-it from inside. Templates see ``messages``, ``add_generation_prompt``, the special tokens by name, the request's own variables,
-``raise_exception``, ``strftime_now``, ``tojson`` and loop controls; ``tools`` and ``documents`` are none.
+Owns rendering only; `tokenizer.py` makes the tokens. The daemon enforces the time limit, because an untrusted template cannot be
+stopped from inside. Templates see ``messages``, ``add_generation_prompt``, the special tokens by name, the request's own
+variables, ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls; ``tools`` and ``documents`` are none.
 
 A template may not know the role ``developer``, want one system message at most, or none at all. `_forms` lists the same
-conversation in these forms, and the first one that the template accepts is taken. Some templates, most of them of models that see
-images, read a message's content as a list of parts and leave out a string without a word: `ChatTemplate._in_parts`.
+conversation in these forms, and the first one that the template accepts is taken. Some templates, mostly of vision models, read a
+message's content as a list of parts and silently drop a string: `ChatTemplate._in_parts`.
 
-Errors: CallerError with the template's own words.
+Errors: CallerError with the template's message.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MAX_CHARS = 16 << 20
 ROLES = ("system", "developer", "user", "assistant", "tool")
 _INSTRUCTIONS = ("system", "developer")
 _EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-_WORD = "lighthouse"  # one that no template has
+_WORD = "lighthouse"  # a marker that occurs in no template
 
 Messages = Sequence[Mapping[str, Any]]
 
@@ -126,7 +126,7 @@ class ChatTemplate:
                     raise CallerError(f"the chat template makes more than {MAX_CHARS} characters", param="messages")
         except CallerError:
             raise
-        except Exception as error:  # a template is a program of strangers: anything can go wrong in it
+        except Exception as error:  # an untrusted template can raise anything
             raise CallerError(f"the chat template refuses these messages: {error}", param="messages") from error
         return "".join(parts)
 
@@ -202,7 +202,7 @@ def _to_json(
     separators: tuple[str, str] | None = None,
     sort_keys: bool = False,
 ) -> str:
-    """In the argument order of the Hub's own filter. jinja2's would escape for HTML."""
+    """The Hub's ``tojson`` filter, with its argument order. jinja2's would escape HTML."""
     return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
 
 

@@ -1,9 +1,13 @@
-"""A model's tokenizer: text to ids and back, with what the files beside it say about begin and end tokens.
+"""A model's tokenizer: text to ids and back, with begin and end tokens from its configs. `IdsOnly` serves models without one.
 
-**Message text never becomes a control token.** Where a message spells one (``<|im_end|>``), a token of our own, random for
-each process, is put inside it before the template sees it. The tokenizer finds added tokens before anything else, so it splits
-at ours, reads the two halves as ordinary text, and ours is taken out of the ids. Everything else is encoded as one string, so
-for text without control tokens the ids are exactly those of ``apply_chat_template(tokenize=True)``.
+**Message text never becomes a control token.** Where a message spells one (``<
+
+im_end
+
+>``), a token of our own, random for each process, is put inside it before the template sees it. The tokenizer finds added tokens
+before anything else, so it splits at ours, reads the two halves as ordinary text, and ours is taken out of the ids. Everything
+else is encoded as one string, so for text without control tokens the ids are exactly those of
+``apply_chat_template(tokenize=True)``.
 
 Only this worker sees `tokenizers`. Errors: CallerError (messages), ModelRefused (files that cannot be used).
 """
@@ -53,7 +57,7 @@ class TextModel:
         self.eos_ids = self._declared_end_ids(folder)
         self._control = self._control_pattern()
         self._splitter_id = self._fast.token_to_id(self._splitter)
-        # Some tokenizers declare <think> and </think> special; without them nothing parts reasoning from answer.
+        # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
         added = self._fast.get_added_tokens_decoder().items()
         self._silent = {i for i, token in added if token.special and token.content not in (THINK, THINK_END)}
 
@@ -69,7 +73,7 @@ class TextModel:
 
     @property
     def template_facts(self) -> TemplateFacts:
-        """What the template can be asked for."""
+        """The template's capabilities."""
         return TemplateFacts() if self._template is None else self._template.facts
 
     def chat(self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None) -> list[int]:
@@ -106,7 +110,7 @@ class TextModel:
             for i, token in self._fast.get_added_tokens_decoder().items()
             if token.special or i in self.eos_ids or _CONTROL_SHAPE.fullmatch(token.content)
         }
-        # The longest first, so that a token that begins another is not split in its place.
+        # Longest first, because one token may be a prefix of another.
         return re.compile("|".join(re.escape(text) for text in sorted(control, key=len, reverse=True)) or r"(?!)")
 
     def _id(self, token: str | None) -> int | None:
@@ -115,8 +119,7 @@ class TextModel:
     # --- end tokens ---------------------------------------------------------------------------------------------------
 
     def _declared_end_ids(self, folder: Path) -> frozenset[int]:
-        """The configs' and the tokenizer's own: any of them may be wrong or missing in a checkpoint, and a model that is
-        never stopped talks to itself."""
+        """Return the EOS ids of the configs and the tokenizer. Any one may be wrong or missing, and generation would not stop."""
         own = self._id(self._special.get("eos_token"))
         return frozenset(config_end_ids(folder)) | (frozenset() if own is None else {own})
 
@@ -150,7 +153,7 @@ class TextModel:
 
 
 def config_end_ids(folder: Path) -> list[int]:
-    """What the configs call the end."""
+    """Return the configs' EOS ids."""
     config = _json(folder / "config.json")
     return [
         *_ids_of(config.get("eos_token_id")),
@@ -160,7 +163,7 @@ def config_end_ids(folder: Path) -> list[int]:
 
 
 def _shared(special: Mapping[str, str]) -> bool:
-    """True when one token both begins and ends."""
+    """True if BOS and EOS are the same token."""
     return special.get("bos_token") == special.get("eos_token")
 
 
@@ -170,7 +173,7 @@ def _load(folder: Path) -> Any:
         fast = Fast.from_str(text)
     except Exception as error:  # the library raises bare Exception for anything it cannot read
         raise ModelRefused(f"{TOKENIZER_FILE} cannot be used: {error}") from error
-    # What it was last trained with is stored with it, and would cut prompts off or fill them up.
+    # Settings saved from training would truncate or pad prompts.
     fast.no_truncation()
     fast.no_padding()
     return fast
@@ -246,10 +249,8 @@ def _ids_of(value: object) -> list[int]:
 
 
 # --- models without a tokenizer ---------------------------------------------------------------------------------------
-# A model whose folder has no tokenizer that can be read: token ids go in and come out, and there is no text.
-#
-# Such checkpoints are made for tests, or keep their vocabulary in a file that only their own code reads. They are served all
-# the same to callers that send ``tokens``. Errors: CallerError for text, naming cause and cure.
+# Test checkpoints, and those whose vocabulary only their own code reads, have no usable tokenizer. They still serve callers that
+# send ``tokens``. Text raises a CallerError with the cause and the fix.
 
 
 class IdsOnly:
@@ -286,8 +287,8 @@ class IdsOnly:
 
 
 def open_text(folder: Path) -> TextModel | IdsOnly:
-    """The folder's text side. Raises ModelRefused for a tokenizer that was damaged since the model was stored, or that
-    other nodes can read and this one cannot."""
+    """Open the folder's tokenizer. Raises ModelRefused for a tokenizer that was damaged since the model was stored, or that other
+    nodes can read and this one cannot."""
     if not ENGINES["llama"].installed and library_vocabulary(folder) is not None:
         raise ModelRefused(
             "this node is no entry: only llama.cpp reads this model's vocabulary; pip install '.[gguf]' in the checkout"
