@@ -18,11 +18,11 @@ from meshd.inference.worker.process import serve
 if TYPE_CHECKING:
     from meshd.inference.torch_engine.arrays import ArrayStage
 
-_KEPT_PRODUCTS = 48  # of oneDNN's, 0.6 MB each: it would keep 1024
+_KEPT_PRODUCTS = 48  # oneDNN primitives, 0.6 MB each; the default is 1024
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
-    """A stage of torch."""
+    """Load a torch stage."""
     from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # seconds of import: PINGs are answered meanwhile
     from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
 
@@ -37,7 +37,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         progress=progress,
     )
     layer_ms_1, layer_ms_64 = stage.measure()
-    # What was loaded lives as long as the process: the collector need never look at it again.
+    # Loaded objects live as long as the process, so the garbage collector can skip them.
     gc.collect()
     gc.freeze()
     pages.give_back()

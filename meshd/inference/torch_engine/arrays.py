@@ -1,6 +1,6 @@
-"""The torch stage as the loop wants it: numpy arrays go in and come out. No row is copied on the way.
+"""Zero-copy numpy adapter between the worker loop and the torch stage.
 
-Torch has no unsigned integers to compute with and numpy no bfloat16, so rows of that dtype pass as their bits.
+Torch has no unsigned arithmetic and numpy no bfloat16, so bfloat16 rows are passed as raw bits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _AT_ONCE_BYTES: Final = 256 * MB
 
 
 class ArrayStage:
-    """Implements `worker.loop.Stage`."""
+    """Implements `worker.stage.Stage`."""
 
     block_rows = BLOCK_ROWS
     splits_blocks = True
@@ -61,8 +61,8 @@ class ArrayStage:
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[ArrayStage]:
-    """The model from layer ``start`` on in float32, in pieces: one layer, or as many small ones as fit `_AT_ONCE_BYTES`,
-    since each beginning costs a second."""
+    """Yield float32 stages from layer ``start`` on. Each takes a second to start, so small layers are grouped up to
+    `_AT_ONCE_BYTES`."""
     widened = 4 // WIRE_BYTES[spec.dtype]
     for end in range(start + 1, spec.num_layers + 1):
         whole = end == spec.num_layers

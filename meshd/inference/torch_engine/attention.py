@@ -1,17 +1,19 @@
-"""Attention over packed steps: the rows of many sessions in one ``[1, sum T]`` batch, each against its own KV.
+"""Batch-invariant attention over packed steps: many sessions in one ``[1, sum T]`` batch, each with its own KV cache.
 
-A step is laid out once (`StepLayout`) and used by all layers. Two arithmetics, chosen by position alone, so that neither chunk
-size nor company changes a bit of a result:
+All layers share one `StepLayout` per step. Position alone selects the arithmetic, so neither chunk size nor batching changes a
+bit of the result:
 
 * positions below ``prompt_len``: blocks of 32 on the absolute grid (missing rows are zero), one masked call per block;
 * positions from ``prompt_len`` on: one batch item per row, masked.
 
-KV lengths are rounded up to 64, starts of sliding windows down to 64. Measured on CPU in bf16: with a mask and such lengths
-`scaled_dot_product_attention` gives a row the same bits whatever stands beside it; without a mask, or with odd lengths, it does
-not, and block sizes of 8 do not hold either. Soft caps and sinks take plain matrix products of fixed shapes instead.
-Masks are added to the scores (0 or -inf): of a boolean one the operator would make such a one in every layer.
-Heads that share a key stand as that key's queries, which reads the keys once for all of them: a block at position 4,000 of
-SmolLM2 takes 0.85 of the time, with the same bits as long as the operator takes 32 queries at a time (measured: below 192).
+KV lengths are rounded up to 64, starts of sliding windows down to 64. With a mask and such lengths,
+`scaled_dot_product_attention` is batch-invariant (measured on CPU in bf16). It is not without a mask, with odd lengths, or with
+blocks of 8. Soft caps and sinks use plain matrix products of fixed shapes instead. Masks are additive (0 or -inf), because the
+operator would convert a boolean mask in every layer.
+
+Grouped-query attention (GQA): heads that share a key are passed as that key's queries, so keys are read once. A block at position
+4,000 of SmolLM2 then takes 0.85 of the time. The bits are the same as long as the operator takes 32 queries at a time (measured:
+below 192).
 
 transformers builds no masks for an attention function it has no mask function for; this module makes its own.
 """
@@ -53,7 +55,7 @@ class SessionRows:
 
 @dataclass(frozen=True, slots=True)
 class BlockCall:
-    """Query rows ``rows`` of the batch, standing at ``[inside, inside + len(rows))`` of a block, against keys ``keys``."""
+    """Query rows ``rows`` of the batch, placed at ``[inside, inside + len(rows))`` of a block, against keys ``keys``."""
 
     state: PackedState
     rows: slice
@@ -86,9 +88,9 @@ Call = BlockCall | RowCall | GroupCall
 
 
 class StepLayout:
-    """Where every row of one step goes. Masks are made once per window size and shared by the layers.
+    """The row layout of one step. Masks are built once per window size and shared by the layers.
 
-    ``idle`` rows at the end belong to nobody: they keep a lone row company and attend to nothing.
+    The last ``idle`` rows are padding: they belong to no session and attend to nothing.
     """
 
     def __init__(self, segments: Sequence[SessionRows], idle: int = 0) -> None:
@@ -113,11 +115,11 @@ class StepLayout:
 
 
 def _grouped(calls: Iterable[BlockCall | RowCall]) -> Iterator[Call]:
-    """Join single rows of several sessions. Gathering copies keys, so long ones stay on their own.
+    """Batch single rows of several sessions. Gathering copies keys, so long sessions stay separate.
 
-    An arena in which all sessions have slots of one capacity needs no copy, but reads every slot up to the longest and holds
-    free slots, which small devices have no room for. Measured on SmolLM2's 30 layers, 16 sessions, one thread: 30 ms a step
-    instead of 42 where all have 300 positions, 31.5 instead of 30.8 where they have 50 to 350.
+    An arena of equal-sized slots would avoid the copy. But it reads every slot up to the longest, and small devices have no
+    memory for its free slots. Measured on SmolLM2's 30 layers, 16 sessions, one thread: 30 ms a step instead of 42 at 300
+    positions each, 31.5 instead of 30.8 at 50 to 350.
     """
     alike: dict[tuple[int, int], list[RowCall]] = {}
     for call in calls:
@@ -178,7 +180,7 @@ def _mask(queries: torch.Tensor, keys: slice, window: int | None, dtype: torch.d
 
 
 class PackedCache(Cache):
-    """What the modules take for their cache: it hands each session's new keys and values to that session."""
+    """The KV cache passed to the modules. It routes new keys and values to their sessions."""
 
     is_compileable = False
 
@@ -206,7 +208,7 @@ class PackedCache(Cache):
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """What a layer asks of its attention."""
+    """A layer's attention parameters."""
 
     scale: float
     softcap: float | None = None
@@ -215,7 +217,7 @@ class Recipe:
 
     @property
     def written_out(self) -> bool:
-        """True for what the fused kernel cannot do."""
+        """True if the fused kernel cannot compute this."""
         return self.softcap is not None or self.sinks is not None
 
 
@@ -290,7 +292,7 @@ def attend(
 ) -> torch.Tensor:
     """Attention of the first layer alone: ``query`` ``[n, heads, head_dim]`` from position ``start`` on, keys in place.
 
-    ``beside`` is another session that asks the same in the same step.
+    ``beside`` is a second session that runs the same query in the same step.
     """
     n = len(query)
     segments = [SessionRows(state, start, n, prompt_len, 0)]
@@ -303,7 +305,7 @@ def attend(
 
 
 def answer_block(call: BlockCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torch.Tensor:
-    """What the queries ``part`` ``[rows, heads, head_dim]`` of one block see in the session's ``layer``-th layer."""
+    """Attention output for one block's queries ``part`` ``[rows, heads, head_dim]`` in the session's ``layer``-th layer."""
     n = len(part)
     keys, values = call.state.layer(layer)[:, :, call.keys]
     if n < BLOCK:
@@ -340,7 +342,7 @@ def _rows(call: RowCall, layer: int, part: torch.Tensor, recipe: Recipe) -> torc
 def _row_items(
     part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, scale: float
 ) -> torch.Tensor:
-    """Every row its own batch item; the heads that share a key stand as that key's queries."""
+    """Attention with one batch item per row. Heads that share a key are passed as its queries."""
     n, heads, width = part.shape
     query = part.reshape(n, keys.shape[1], heads // keys.shape[1], width)
     result = functional.scaled_dot_product_attention(query, keys, values, attn_mask=mask, scale=scale)
@@ -350,7 +352,7 @@ def _row_items(
 def _explicit(
     part: torch.Tensor, keys: torch.Tensor, values: torch.Tensor, mask: torch.Tensor, recipe: Recipe
 ) -> torch.Tensor:
-    """Attention written out, for what the fused kernel lacks: a cap on the scores, and sinks that take weight from all keys."""
+    """Explicit attention for features that the fused kernel lacks: soft caps and attention sinks."""
     n, heads, width = part.shape
     groups = keys.shape[0]
     query = part.transpose(0, 1).reshape(groups, heads // groups * n, width)
@@ -360,7 +362,7 @@ def _explicit(
     scores = scores.masked_fill(mask < 0, torch.finfo(scores.dtype).min)
     if recipe.sinks is not None:
         scores = torch.cat([scores, recipe.sinks.to(scores.dtype).view(-1, 1, 1).expand(-1, n, 1)], -1)
-        scores = scores - scores.amax(-1, keepdim=True)  # which rounds: GPT-OSS does it, so that nothing overflows
+        scores = scores - scores.amax(-1, keepdim=True)  # this rounds; GPT-OSS does it to avoid overflow
     weights = scores.softmax(-1, dtype=torch.float32).to(part.dtype)[..., : keys.shape[1]]
     result = torch.bmm(weights.reshape(groups, heads // groups * n, -1), values)
     return result.view(heads, n, -1).transpose(0, 1)

@@ -1,13 +1,13 @@
-"""Deterministic arithmetic: its rules, their trial on this machine, and the name that says which arithmetic runs.
+"""Deterministic, batch-invariant arithmetic: its rules, start-up trials and fingerprint, and the check for packing sessions.
 
-The rules (bf16 on CPU): attention as in `attention`; no linear sees one row alone where one row takes another kernel; and none
-sees more rows than its kernel adds up in the same order. Then a row's bits are the same alone, batched, re-chunked and replayed.
-Measured on AMX and AVX-512: plain linears keep the order up to 32 rows, prepacked ones to 128 or, for long sums, 32; int8 ones
-always, as do plain ones on AVX2; beyond that about one result in a thousand differs in its last bit, which random inputs rarely
-show.
+The rules (bf16 on CPU): attention follows `attention`. A linear never gets a single row if that selects another kernel. It never
+gets more rows than its kernel sums in a fixed order. A row's bits are then the same alone, batched, re-chunked and replayed.
 
-So linears and attention are tried with sums that cancel: u*v - u*v is zero but for rounding, and what rounding leaves depends on
-every step of the summation. `trial` then runs the real layers alone, in company and replayed.
+Measured on AMX and AVX-512: plain linears keep the order up to 32 rows, prepacked ones up to 128 (32 for long sums). int8 linears
+always keep it, as do plain ones on AVX2. Beyond the limit, about one result in a thousand differs in its last bit.
+
+Random inputs rarely reveal that, so linears and attention are tested with sums that cancel. u*v - u*v leaves only rounding error,
+which depends on every step of the summation. `trial` then runs the real layers alone, batched and replayed.
 
 `name` hashes what decides the bits: dtype, path, torch version, instruction set, and the bits of a fixed computation. Nodes with
 equal names give equal answers.
@@ -35,7 +35,7 @@ from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange
 
 MIN_ROWS: Final = 2
-PLAIN_ROWS: Final = 32  # for products that are no module of their own
+PLAIN_ROWS: Final = 32  # for products outside a linear module
 _LADDER: Final = ((2, (2,)), (8, (3, 5, 8)), (32, (17, 31, 32)), (64, (33, 48, 64)), (128, (65, 100, 128)))
 _SAMPLE_WEIGHTS: Final = 1 << 24  # a trial's matrix is cut to this many weights
 _SAMPLE_OUTPUTS: Final = 256
@@ -43,17 +43,17 @@ _PROMPT: Final = 70
 _ANSWER: Final = 4
 _PIECES: Final = (1, 33, 31, 5, 1, 2, 1)  # of both together
 _COMPANY: Final = 90
-_ROUNDING: Final = 2  # another number when what this project computes itself (experts, sinks) rounds elsewhere
+_ROUNDING: Final = 2  # bump when meshd's own operators (experts, sinks) round differently
 
 
 def at_least_two(rows: int) -> int:
-    """How many rows a step of ``rows`` computes where any number but one is steady."""
+    """The padded row count for kernels that are batch-invariant from two rows up."""
     return max(MIN_ROWS, rows)
 
 
 def in_few_sizes(rows: int) -> int:
-    """As `at_least_two`, in one of a few sizes. oneDNN makes code for each number of rows a product has: 7 ms and 0.6 MB for each
-    shape of weights (measured), which sessions that come and go would ask for at every new number."""
+    """Like `at_least_two`, but bucketed into a few sizes. oneDNN generates code for each row count, at 7 ms and 0.6 MB per weight
+    shape (measured). The count changes whenever a session starts or ends."""
     grain = 4 if rows <= 16 else 16 if rows <= 128 else 32
     return MIN_ROWS if rows <= MIN_ROWS else -(-rows // grain) * grain
 
@@ -67,7 +67,7 @@ class Steps(Protocol):
 
 
 def steady(model: nn.Module) -> list[str]:
-    """Let every linear run on no more rows than its kernel keeps steady. Returns the block of each shape, for the record."""
+    """Limit every linear to its batch-invariant row count. Returns the block size of each shape, for reporting."""
     blocks: dict[tuple[str, int, int, bool], int] = {}
     for owner, name, child in list(linears.linears(model)):
         shape = (type(child).__name__, int(child.out_features), int(child.in_features), child.bias is not None)
@@ -88,7 +88,7 @@ def _routed(run: Callable[..., Any], hidden: torch.Tensor, *args: Any, **kwargs:
 
 
 def steady_alone(model: nn.Module) -> bool:
-    """True if every linear gives a row without company the bits that it has in a pair."""
+    """True if every linear gives a row the same bits alone as in a pair."""
     kinds = {(type(child), child.out_features, child.in_features): child for _, _, child in linears.linears(model)}
     for child in kinds.values():
         run, x = _cancelling(child)
@@ -98,7 +98,7 @@ def steady_alone(model: nn.Module) -> bool:
 
 
 def steady_rows(linear: nn.Module) -> int:
-    """Up to how many rows a linear of this kind and shape gives each row the bits it has in a pair."""
+    """The largest batch in which this kind and shape of linear gives each row the same bits as in a pair."""
     run, x = _cancelling(linear)
     head = _in_pairs(run, x)
     good = MIN_ROWS
@@ -121,7 +121,7 @@ def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
     into = int(linear.in_features)
     out = max(1, min(int(linear.out_features), _SAMPLE_WEIGHTS // into))
     source = torch.Generator().manual_seed(11)
-    # as many outputs as the real one has, since kernels are chosen by size, but of a few different ones: drawing is slow
+    # Keep the real output count, since size selects the kernel. Repeat a few rows, since random generation is slow.
     half = torch.randn(min(out, _SAMPLE_OUTPUTS), into // 2, generator=source).to(torch.bfloat16)
     model = nn.Linear(1, 1, bias=False)
     model.out_features, model.in_features = out, into
@@ -139,7 +139,7 @@ def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
 
 
 def attention_steady(heads: int, groups: int, width: int) -> bool:
-    """True if attention over keys whose values cancel gives a row the same bits in any company."""
+    """True if attention is batch-invariant on values that cancel."""
     source = torch.Generator().manual_seed(13)
     length, first, scale = 192, 70, width**-0.5
     state = PackedState(LayerRange(0, 1), logs=False)
@@ -172,7 +172,7 @@ def attention_steady(heads: int, groups: int, width: int) -> bool:
 
 
 def trial(stage: Steps, skeleton: Skeleton) -> str | None:
-    """Compute one session alone, re-chunked in company, and in one replay; None if all bits are equal, else what differs."""
+    """Run one session alone, re-chunked in a batch, and as one replay. Returns what differs, or None if all bits match."""
     config = skeleton.config
     heads, groups = (
         config.num_attention_heads,
@@ -215,7 +215,7 @@ def _prompt_of(total: int) -> int:
 def _walk(
     stage: Steps, layers: LayerRange, rows: torch.Tensor, sizes: Sequence[int], company: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, SessionState]:
-    """One session through ``layers`` in steps of ``sizes``, all outputs; ``company`` is another session's rows beside it."""
+    """Run one session through ``layers`` in steps of ``sizes``, keeping all outputs. ``company``: another session's rows."""
     state, other = stage.state(layers), stage.state(layers)
     parts, start, beside = [], 0, 0
     for size in sizes:
@@ -238,7 +238,7 @@ def _same_kv(one: SessionState, two: SessionState, tokens: int) -> bool:
 
 
 def name(skeleton: Skeleton, *, path: str, packs: bool, deterministic: bool) -> str:
-    """A short hash; equal hashes promise equal bits where both are deterministic."""
+    """The arithmetic's fingerprint. Deterministic nodes with equal ones give equal bits."""
     digest = hashlib.sha256()
     machine = (torch.__version__, torch.backends.cpu.get_cpu_capability())
     facts = (_ROUNDING, skeleton.dtype, path, packs, deterministic, *machine)
@@ -249,7 +249,7 @@ def name(skeleton: Skeleton, *, path: str, packs: bool, deterministic: bool) -> 
 
 
 def _sample_bits(skeleton: Skeleton, path: str) -> Iterator[torch.Tensor]:
-    """A fixed computation with this model's sizes and this path's kernels: it tells instruction sets apart."""
+    """A fixed computation with this model's sizes and this path's kernels, to distinguish instruction sets."""
     source = torch.Generator().manual_seed(5)
     width = skeleton.hidden_size
     dtype = skeleton.torch_dtype
@@ -270,11 +270,9 @@ def _sample_bits(skeleton: Skeleton, path: str) -> Iterator[torch.Tensor]:
 
 
 # --- packed sessions, or one at a time --------------------------------------------------------------------------------
-# How an architecture's sessions are run: packed or one at a time, decided by a list and then by trying it.
-#
-# The list names architectures whose packed results were compared with transformers' own. On top of it the loaded layers
-# themselves are run at start, in chunks with a cache and in one go without: a kind of attention that the packed function does
-# not serve, or a cache that does not fit the model, would otherwise give wrong answers without any error.
+# The allowlist names architectures whose packed results were compared with transformers' own. At start-up the loaded layers also
+# run both in chunks with a cache and in one pass without. Otherwise an unsupported kind of attention or cache would silently give
+# wrong answers.
 
 PACKABLE: Final = frozenset({
     "llama", "mistral", "qwen2", "qwen3", "qwen2_moe", "qwen3_moe", "mixtral", "gemma", "gemma2", "gemma3_text", "phi", "phi3",
@@ -284,19 +282,21 @@ PACKABLE: Final = frozenset({
     "hunyuan_v1_dense", "hunyuan_v1_moe", "hyperclovax", "internlm3", "minimax_m2", "ministral", "ministral3", "olmo", "olmo3",
     "persimmon", "seed_oss", "vaultgemma",
 })  # fmt: skip
-# Rotary frequencies that depend on a text's length would let one session change another's. Those called dynamic do not: they
-# change where the model's positions end, and so does every session.
+# Length-dependent RoPE would let one session change another's frequencies. Dynamic RoPE is safe: it changes only at the model's
+# position limit, where every session ends.
 _LENGTH_BOUND_ROPE: Final = frozenset({model.KIND})
-_TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0.05}  # honest bf16 noise is below 0.01
+_TOLERANCE: Final = {torch.float32: 1e-3, torch.float16: 0.02, torch.bfloat16: 0.05}  # normal bf16 noise is below 0.01
 _INT8_TOLERANCE: Final = 0.2  # the other side of the comparison has bf16 weights
 _OUTLIERS: Final = 0.1  # in reduced precision noise may send a few rows to other experts; a wrong mask hits most rows
 # Whatever an architecture's code raises when it is cut, or is given a cache that it does not know.
 _FOREIGN: Final = (RuntimeError, LookupError, TypeError, AttributeError, ValueError, AssertionError)
 _TRIAL_ROWS: Final = 40
 _FEW_ROWS: Final = 8
-_ANSWERED: Final = 5  # one in so many of the rows of a trial uses row arithmetic
+_ANSWERED: Final = 5  # 1 in N trial rows uses row arithmetic
 _TRIAL_WINDOW: Final = 12
-_TRIAL_SCALE: Final = 1 / 8  # small beside what layers add: they norm what enters, so that does not shrink with it
+_TRIAL_SCALE: Final = (
+    1 / 8
+)  # small relative to what layers add, which does not shrink because they normalise their input
 
 
 def may_pack(config: Any) -> str | None:
@@ -309,12 +309,12 @@ def may_pack(config: Any) -> str | None:
 
 
 def use_packed(skeleton: Skeleton) -> None:
-    """Let the modules call our attention function."""
+    """Switch the modules to packed attention."""
     skeleton.model.set_attn_implementation(NAME)
 
 
 def use_plain(skeleton: Skeleton) -> None:
-    """Let the modules use transformers' attention, the fused one where the architecture has it."""
+    """Switch the modules to transformers' attention, fused if the architecture supports it."""
     try:
         skeleton.model.set_attn_implementation("sdpa")
     except (ValueError, ImportError):
@@ -344,13 +344,13 @@ def prompt_of(rows: int) -> int:
 
 
 class Chunks(Protocol):
-    """Runs a range for a new session of `prompt_of` its rows, given each step's end: the outputs of all rows."""
+    """Runs a range in a new session, given each step's end, and returns all outputs. `prompt_of` sets the prompt length."""
 
     def __call__(self, layers: LayerRange, rows: torch.Tensor, ends: Sequence[int]) -> torch.Tensor: ...
 
 
 def agrees(passes: Passes, run: Chunks) -> bool:
-    """True if ``run`` in two chunks and one row gives what the model gives in one go without a cache."""
+    """True if ``run`` in two chunks and one row matches a single pass of the model without a cache."""
     skeleton = passes.skeleton
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     layers = sample_range(skeleton)
@@ -375,7 +375,7 @@ def agrees(passes: Passes, run: Chunks) -> bool:
     entered = passes.embed(rows) if skeleton.first else rows
     moved = plain.float() - entered.float()
     error = (chunked.float() - plain.float()).norm(dim=-1)
-    # Where a layer adds little to a residual, as new weights do, rounding the sum alone exceeds the tolerance of what it adds.
+    # If a layer adds little to the residual, as new weights do, rounding the sum alone exceeds the tolerance.
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * plain.float().norm(dim=-1)
     wrong = (error > tolerance * moved.norm(dim=-1) + rounding + 1e-6) | ~error.isfinite()
     allowed = 0 if skeleton.torch_dtype == torch.float32 else _OUTLIERS * total
@@ -383,8 +383,7 @@ def agrees(passes: Passes, run: Chunks) -> bool:
 
 
 def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
-    """What the loaded layers make of a few rows, and what enters them; None where they cannot be run. Leaves the focus on the
-    rows' range."""
+    """The loaded layers' output and input for a few rows, or None if they cannot run. Leaves the focus on the sampled range."""
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_FEW_ROWS))
     passes.count_as(len(rows))
@@ -397,10 +396,10 @@ def sample_output(passes: Passes) -> tuple[torch.Tensor, torch.Tensor] | None:
 
 
 def near(skeleton: Skeleton, got: torch.Tensor, expected: torch.Tensor, entered: torch.Tensor) -> bool:
-    """True if layers made ``got`` of what ``entered`` where they made ``expected`` before, but for rounding."""
+    """True if ``got`` matches ``expected`` up to rounding, for the input ``entered``."""
     tolerance = _INT8_TOLERANCE if skeleton.dtype == "int8" else _TOLERANCE[skeleton.torch_dtype]
     rounding = torch.finfo(skeleton.torch_dtype).eps / 2 * expected.norm()
-    return bool((got - expected).norm() <= tolerance * (expected - entered).norm() + rounding)  # not for NaN either
+    return bool((got - expected).norm() <= tolerance * (expected - entered).norm() + rounding)  # False for NaN
 
 
 @contextmanager

@@ -1,10 +1,11 @@
-"""Llama's family of layers with fewer and larger products: one for q, k and v, one for gate and up.
+"""Fused layers for the Llama family: one matrix product for q, k and v, one for gate and up.
 
-For decoders of the form norm, attention, add, norm, gated SiLU, add: Llama, Mistral, Qwen2, Qwen3 (which also norms queries and
-keys). Computes what transformers' modules compute, in about a third of the operators. Weights that are prepacked or int8 are
-private copies, so this runs only where there is memory for them. Attention and KV are those of `attention` and `kv`. Norms and
-rotations are the modules' to the bit: with one rounding less, a quarter of what a norm gives was one bit off, and of 48 answers
-of small random models in bf16 21 were those of transformers instead of 32 (as many as its own answers without a cache are).
+Covers decoders of the form norm, attention, add, norm, gated SiLU, add: Llama, Mistral, Qwen2, Qwen3 (which also norms queries
+and keys). They compute the same as transformers' modules with about a third of the operators. Prepacked and int8 weights are
+private copies, so this runs only if they fit in memory. Attention and the KV cache come from `attention` and `kv`.
+
+Norms and rotations match the modules bit for bit. With one rounding fewer, a quarter of a norm's outputs were one bit off. Only
+21 of 48 answers of small random bf16 models then matched transformers, instead of 32 (its own score without a cache).
 """
 
 from __future__ import annotations
@@ -23,11 +24,8 @@ from meshd.inference.torch_engine.model import Skeleton
 from meshd.vocabulary import LayerRange
 
 # --- one step, prepared for all layers --------------------------------------------------------------------------------
-# One packed step through layers of one shape, prepared once for all of them.
-#
-# What differs between layers is only which part of a session's buffer they use. So the places where new keys and values go, and
-# the keys that each query meets, are cut out for all layers at the step's start: a layer then finds its own by number. Cutting
-# them in every layer took a third of a decode step's time (measured, one session). The arithmetic is `attention`'s.
+# Layers of one shape differ only in which part of a session's buffer they use, so all KV views are sliced at the start of a step.
+# Slicing in every layer took a third of a decode step (measured, one session).
 
 Attend = Callable[[int, torch.Tensor], None]
 
@@ -47,10 +45,10 @@ class Shape:
 
 
 class UniformStep:
-    """The rows of ``layout`` on their way through the layers.
+    """One packed step through layers of the same shape.
 
-    What `_prepare` makes must not refer to this object: a circle would keep the step's sessions until the collector comes by,
-    hundreds of megabytes in a crowd (measured).
+    Objects built by `_prepare` must not refer to this one. A reference cycle would keep the sessions alive until the next garbage
+    collection: hundreds of megabytes under load (measured).
     """
 
     def __init__(self, layout: StepLayout, shape: Shape, dtype: torch.dtype) -> None:
@@ -68,8 +66,8 @@ class UniformStep:
         self._places: Final = list(zip(*places, strict=True))
 
     def mix(self, layer: int, turned: torch.Tensor, recipe: Recipe) -> torch.Tensor:
-        """Keep the keys and values of ``turned`` ``[T, heads + 2 * groups, width]``; what its queries see, ``[T, heads *
-        width]``. The result is overwritten by the next call."""
+        """Cache the keys and values of ``turned`` ``[T, heads + 2 * groups, width]`` and return the attention output
+        ``[T, heads * width]``. The next call overwrites it."""
         shape = self._shape
         rows = turned.shape[0]
         queries = turned.narrow(1, 0, shape.heads)
@@ -143,7 +141,7 @@ class UniformStep:
 
 
 def _as_slice(rows: torch.Tensor) -> torch.Tensor | slice:
-    """Rows that stand side by side need not be picked one by one."""
+    """A slice if the rows are contiguous, which avoids a gather."""
     first, n = int(rows[0]), len(rows)
     return slice(first, first + n) if torch.equal(rows, torch.arange(first, first + n)) else rows
 
@@ -152,14 +150,14 @@ def _as_slice(rows: torch.Tensor) -> torch.Tensor | slice:
 
 FAMILY: Final = frozenset({"llama", "mistral", "qwen2", "qwen3"})
 
-ARITHMETIC: Final = "fused 3"  # a part of the arithmetic's name: another one when these layers round elsewhere
+ARITHMETIC: Final = "fused 3"  # part of the arithmetic's name; bump when these layers round differently
 _TABLE_STEP: Final = 1024
 
 Run = Callable[[torch.Tensor, int, UniformStep, torch.Tensor, torch.Tensor], torch.Tensor]
 
 
 class FusedLayer(nn.Module):
-    """One decoder layer. The two fused products stand beside the layer's own o and down projections."""
+    """One decoder layer: two fused products plus the original o and down projections."""
 
     def __init__(self, layer: Any, shape: Shape, make: Swap) -> None:
         super().__init__()
@@ -178,8 +176,7 @@ class FusedLayer(nn.Module):
         self.recipe = Recipe(attention.scaling, window=window)
 
     def bound(self) -> Run:
-        """The layer as a function: a module asks for its parts by name at each call, which costs as much as the small
-        operators themselves."""
+        """The layer as a closure. A module looks up its parts on every call, which costs as much as the small operators."""
         shape, middle, recipe, head_norm = self.shape, self.middle, self.recipe, self.head_norm
         qkv, out, gate_up, down = (part.run for part in (self.qkv, self.out, self.gate_up, self.down))
         before, between = self.norms
@@ -215,13 +212,13 @@ class FusedLayers(nn.Module):
         self._angles = Angles(skeleton.decoder.rotary_emb, self.shape, skeleton.torch_dtype)
 
     def release(self, skeleton: Skeleton) -> None:
-        """Let go of the weights that the modules no longer need."""
+        """Free the weights that the modules no longer need."""
         for layer in skeleton.layers:
             for _, _, child in linears(layer):
                 child.weight = nn.Parameter(child.weight.detach().to("meta"), requires_grad=False)
 
     def residual(self, layers: LayerRange, rows: torch.Tensor, layout: StepLayout) -> torch.Tensor:
-        """``rows`` (ids or residuals) through ``layers``: the residual after them."""
+        """The residual after running ``rows`` (ids or residuals) through ``layers``."""
         x = rows if rows.is_floating_point() or self._embedding is None else self._embedding(rows)
         cos, sin = self._angles.at(layout.positions()[0])
         step = UniformStep(layout, self.shape, x.dtype)
@@ -238,9 +235,11 @@ class FusedLayers(nn.Module):
 
 
 class Norm:
-    """The modules' RMS norm, rounding for rounding, with the mean and the epsilon in one operator (``mean`` is a sum and a
-    division by a number that is made a tensor each time). It rounds before the weight, as that product is written (an operator
-    of its own for it took 2.5 % of a step), and after it."""
+    """RMSNorm that rounds exactly as the modules do, before and after the weight.
+
+    Mean and epsilon share one operator, because ``mean`` converts its divisor to a tensor on every call. The first rounding
+    happens as the product is written; a separate operator took 2.5 % of a step.
+    """
 
     def __init__(self, weight: torch.Tensor, epsilon: float) -> None:
         self._weight = weight.detach()
@@ -249,7 +248,7 @@ class Norm:
 
     @classmethod
     def of(cls, module: Any) -> Norm:
-        """What transformers' ``module`` computes."""
+        """The equivalent of transformers' ``module``."""
         return cls(module.weight, module.variance_epsilon)
 
     def __call__(self, x: torch.Tensor) -> torch.Tensor:
@@ -259,7 +258,7 @@ class Norm:
 
 
 class Angles:
-    """Rotary cosines and sines of all positions met so far, as the architecture's own module computes them."""
+    """Cache of RoPE cosines and sines for the positions seen so far, computed by the architecture's own module."""
 
     def __init__(self, rotary: Any, shape: Shape, dtype: torch.dtype) -> None:
         self._rotary = rotary
@@ -268,8 +267,8 @@ class Angles:
         self._table = torch.empty(0, 2, shape.width, dtype=dtype)
 
     def at(self, positions: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """For every head of q, k and v ``[T, heads + 2 * groups, width]``: values turn by nothing. The sign of the swapped
-        half is already in the sine."""
+        """Cosines and sines for q, k and v, ``[T, heads + 2 * groups, width]``. Values are not rotated. The sine includes the
+        sign of the swapped half."""
         longest = int(positions.max()) + 1
         if longest > len(self._table):
             self._grow(longest)
@@ -291,7 +290,7 @@ class Angles:
 
 
 def fits(skeleton: Skeleton) -> bool:
-    """True if the skeleton's layers have the family's form and nothing beside it."""
+    """True if the skeleton's layers have exactly the Llama form."""
     config = skeleton.config
     return (
         config.model_type in FAMILY
@@ -313,7 +312,7 @@ def _has_form(layer: Any) -> bool:
 
 
 def _made(make: Swap, *parts: Any) -> nn.Module:
-    """One linear of several that read the same rows, in the form that ``make`` gives it."""
+    """Fuse linears with the same input into one, built by ``make``."""
     made = make(*parts)
     if made is None:
         raise NotImplementedError(f"no fast product for {sum(part.out_features for part in parts)} outputs")

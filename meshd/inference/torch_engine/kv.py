@@ -1,12 +1,11 @@
-"""What a stage keeps of one session: keys and values, and the boundary log, as one object.
+"""A stage's per-session state: the KV cache and the boundary log, for packed and unpacked sessions.
 
-The boundary log holds the rows this stage sent downstream, so that a replacement of the next stage can be fed without asking
-further up. It and the KV are cut together, evicted together and count against one budget. A state belongs to one sub-range of
-the loaded layers; another sub-range needs another state.
+The boundary log holds the rows sent downstream, so a replacement for the next stage can be fed without earlier stages. Log and KV
+cache are truncated and evicted together and share one budget. A state belongs to one sub-range of the loaded layers.
 
-Invariants: rows ``[0, have)`` are valid, whatever lies behind is junk that nobody reads unmasked; buffers are zero-initialised
-(masked junk must be finite: zero times NaN is NaN) and their capacity is a multiple of 64, because attention reads whole
-blocks of 64. Lengths in tokens, sizes in bytes.
+Invariants: rows ``[0, have)`` are valid; later rows are junk and never read unmasked. Buffers are zero-initialised, because
+masked junk must be finite (zero times NaN is NaN). Capacity is a multiple of 64, because attention reads whole blocks of 64.
+Lengths are in tokens, sizes in bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ STRIDE_TOKENS: Final = 256
 
 
 def capacity_for(tokens: int) -> int:
-    """Buffer length for ``tokens``: multiples of 64 while small, of 256 afterwards (growing copies, so not too finely)."""
+    """Buffer length for ``tokens``: a multiple of 64 while small, then of 256, because each growth copies the buffer."""
     grain = GRAIN_TOKENS if tokens <= STRIDE_TOKENS else STRIDE_TOKENS
     return max(1, -(-tokens // grain)) * grain
 
@@ -61,7 +60,7 @@ class SessionState:
         self._log: torch.Tensor | None = None
 
     def truncate(self, n: int) -> None:
-        """Forget positions from ``n`` on. A state that cannot be cut there forgets more: look at ``have`` afterwards."""
+        """Drop positions from ``n`` on. A state that cannot be cut there drops more, so check ``have`` afterwards."""
         self.have = min(self.have, n)
 
     def reserve(self, tokens: int) -> None:
@@ -69,11 +68,11 @@ class SessionState:
         self._wanted = max(self._wanted, tokens)
 
     def bytes_for(self, tokens: int) -> int:
-        """What this state will hold once it is ``tokens`` long."""
+        """The size of this state at a length of ``tokens``."""
         return capacity_for(max(tokens, self._wanted)) * self.token_bytes
 
     def copy_from(self, source: SessionState, tokens: int) -> None:
-        """Become the first ``tokens`` positions of ``source``, which has them; this one is empty."""
+        """Copy the first ``tokens`` positions of ``source``, which must have them, into this empty state."""
         if source._log is not None:
             self._log = _copy(source._log, 0, tokens, self._capacity(tokens))
         self.have = tokens
@@ -167,10 +166,9 @@ class PackedState(SessionState):
 
 
 # --- sessions that cannot be packed -----------------------------------------------------------------------------------
-# The fallback for architectures that cannot be packed: one session per forward, with transformers' own cache.
-#
-# Latent attention, ALiBi, convolutions and linear attention keep states that are not plain keys and values. Such a state is
-# exact going forward; where it cannot be cut back to a position it is forgotten, and the session is replayed.
+# Fallback: one session per forward pass, with transformers' own cache. Latent attention, ALiBi, convolutions and linear attention
+# keep state other than plain keys and values. It is exact going forward. If it cannot be truncated, it is dropped and the session
+# is replayed.
 
 
 class StageCache(DynamicCache):
@@ -223,8 +221,8 @@ def _tensor_bytes(value: Any) -> int:
 
 
 class SingleState(SessionState):
-    """A session with a `StageCache`; made for the sub-range that the model is focused on when it first runs. ``counts_as`` is
-    the length that its text has come to, where that changes all of it."""
+    """A session with a `StageCache`, created for the sub-range in focus at its first run. ``counts_as`` is the text length
+    reached, for models where that affects every position."""
 
     __slots__ = ("cache", "counts_as")
 

@@ -1,12 +1,11 @@
-"""Importing transformers without torch's compiler and its distributed tensors, neither of which a worker uses.
+"""Lazy imports: loads transformers without torch's compiler and distributed tensors, which a worker never uses.
 
-transformers' model code names both at its top, only to mark functions for a compiler that is never run and to ask whether a
-tensor is a distributed one; and torch asks a computer algebra system whether a plain True is true. For that 900 modules are
-loaded (measured: 95 MB of private memory and 3 s of every start). `install` puts a finder in front of the import system: there
-are stand-ins with the few functions that are asked for, and torch says that it was built without the distributed part, which
-transformers is prepared for.
+transformers imports both only to mark functions for the compiler and to check whether a tensor is distributed. Torch also imports
+a computer algebra system to evaluate plain booleans. That loads 900 modules (measured: 95 MB of private memory and 3 s per
+start). `install` adds an import finder that supplies stubs with the few functions needed. Torch then reports a build without
+distributed support, which transformers handles.
 
-Invariant: whoever asks a stand-in for anything else gets torch's own module, so nothing that worked stops working.
+Invariant: accessing any other attribute of a stub loads torch's real module, so nothing breaks.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _MODELS: Final = "transformers"
 
 
 class _StandIn(ModuleType):
-    """A module as long as only ``functions`` of it are used."""
+    """A stub that replaces a module while only ``functions`` are used."""
 
     def __init__(self, name: str, functions: Mapping[str, Any]) -> None:
         super().__init__(name)
@@ -54,7 +53,7 @@ class _StandInLoader(Loader):
 
 
 class _LoadedAlready(Loader):
-    """For an import that has led to the same module on a side way."""
+    """Loader for a module that a nested import has already loaded."""
 
     def __init__(self, module: ModuleType) -> None:
         self._module = module
@@ -75,7 +74,7 @@ class _Finder(MetaPathFinder):
         if name == _MODELS:
             _undistribute()
         if name.startswith(_COMPILER + ".") and name != _HARMLESS and isinstance(sys.modules[_COMPILER], _StandIn):
-            _real(_COMPILER)  # it is wanted in earnest
+            _real(_COMPILER)  # the real one is needed
             loaded = sys.modules.get(name)
             return None if loaded is None else ModuleSpec(name, _LoadedAlready(loaded))
         if name not in self.replaced:
@@ -87,7 +86,7 @@ class _Finder(MetaPathFinder):
 
 
 def install() -> None:
-    """From now on the imports of this process are lean; what is imported already stays as it is."""
+    """Use stubs for later imports in this process. Modules already imported are unchanged."""
     if _FINDER not in sys.meta_path:
         sys.meta_path.insert(0, _FINDER)
 
@@ -100,7 +99,7 @@ def _undistribute() -> None:
 
 @contextmanager
 def without_algebra() -> Iterator[None]:
-    """Within this, torch finds no algebra system to ask whether a number is one of its expressions: none is."""
+    """Hide the algebra system from torch within this context, where no number is symbolic."""
     if _ALGEBRA in sys.modules:
         yield
         return
@@ -112,7 +111,7 @@ def without_algebra() -> Iterator[None]:
 
 
 def _real(name: str) -> ModuleType:
-    """Load what a stand-in stands for, and let it take its place."""
+    """Load the real module and replace its stub."""
     _FINDER.replaced.discard(name)
     _drop(_ALGEBRA)
     _drop(name)
@@ -136,7 +135,7 @@ def _disable(function: Callable[..., Any] | None = None, *_args: Any, **_options
 
 
 def _for_numbers(name: str, answer: Callable[[Any], Any]) -> Callable[..., Any]:
-    """The function ``name`` of `symbolic_shapes`, which gives ``answer`` of what is a plain number and no symbol."""
+    """A stub for the function ``name`` of `symbolic_shapes` that applies ``answer`` to non-symbolic numbers."""
 
     def function(value: Any, *more: Any, **options: Any) -> Any:
         return (

@@ -1,14 +1,12 @@
-"""Drop-ins for `torch.nn.Linear`: prepacked bf16, bf16 as stored, int8 weights, and rows in fixed blocks.
+"""Drop-ins for `torch.nn.Linear` (prepacked bf16, stored bf16, int8, fixed row blocks) and mixture-of-experts (MoE) layers.
 
-Prepacking hands oneDNN a private copy in its own layout: about twice as fast at few rows on CPUs with bf16 instructions. The
-operators are torch's private ones, so they are tried on every shape and the plain linear stays where anything is odd. int8
-weights are one scale per output row. How many rows a kernel takes before it sums in another order is `determinism`'s to find out;
-blocks of that many keep a row's bits.
+Prepacking gives oneDNN a private copy in its own layout: about twice as fast at few rows on CPUs with bf16 instructions. The
+operators are private to torch, so each shape is tested and keeps the plain linear on failure. int8 weights have one scale per
+output row. `determinism` finds how many rows a kernel sums in a fixed order; blocks of that size are batch-invariant.
 
-The kernel for int8 weights reads half the bytes, but its time grows with every row, and so does that for bf16 ones on CPUs
-without bf16 instructions: 128 rows take ten times as long as in a dtype that the processor multiplies well (measured). So the
-rows of prompts (`of_prompts`) are multiplied with weights that are made such on the way, a cache's worth at a time. A row's place
-in its session alone decides which of the two it meets.
+The int8 kernel reads half the bytes, but its time grows with every row. So does the bf16 kernel's on CPUs without bf16
+instructions: 128 rows take ten times as long as in a native dtype (measured). Prefill (`of_prompts`) therefore widens the weights
+on the fly, one cache-sized tile at a time. Only a row's position in its session selects the path.
 """
 
 from __future__ import annotations
@@ -28,22 +26,22 @@ from transformers.pytorch_utils import Conv1D
 
 from meshd.errors import ModelRefused
 
-# Inputs at a time: at other widths the kernel reads beyond its operands and ends the process (measured).
+# Input widths must be multiples of this, or the kernel reads out of bounds and crashes (measured).
 _INT8_GRAIN = 16
-UNLIMITED = 1 << 30  # rows at a time, where nothing asks for blocks
-_TILE_BYTES: Final = 2 << 20  # of widened weights at a time: they and what they are made of stay in a core's cache
+UNLIMITED = 1 << 30  # block size when no blocking is needed
+_TILE_BYTES: Final = 2 << 20  # a tile of widened weights and its source fit in a core's cache
 _FEWEST_FP32_ROWS: Final = 4  # fewer take other kernels
 _prompts: Final[ContextVar[bool]] = ContextVar("_prompts", default=False)
 Swap = Callable[..., nn.Module | None]  # of one linear, or of several that read the same rows
 
-# Linears that choose experts: small, and a choice must not be coarsened by int8.
+# MoE routers: they are small, and int8 must not coarsen the choice of experts.
 CHOOSERS = frozenset({"gate", "router", "shared_expert_gate"})
 
 
 @dataclass(frozen=True, slots=True)
 class WeightFacts:
-    """Stands for a weight that a drop-in no longer has: some modules ask it for its dtype. Computing with it raises; with a
-    tensor that has no memory it would not, and give whatever lay there."""
+    """Placeholder for a weight that a drop-in has freed, since some modules read its dtype. Computing with it raises, whereas a
+    tensor without storage would silently give garbage."""
 
     dtype: torch.dtype
     device: torch.device
@@ -55,7 +53,7 @@ class WeightFacts:
 
 
 class RowBlocks(nn.Module):
-    """What the drop-ins share: any shape of ``x``, at most ``rows`` rows in one call of `product`."""
+    """Base of the drop-ins: accepts any shape of ``x`` and passes `product` at most ``rows`` rows."""
 
     in_features: int
     out_features: int
@@ -69,7 +67,7 @@ class RowBlocks(nn.Module):
         return self.run(x.reshape(-1, self.in_features)).view(*x.shape[:-1], self.out_features)
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``, in blocks of the rows that keep their bits."""
+        """``[n, in] -> [n, out]``, in batch-invariant blocks."""
         return self.product(flat) if flat.shape[0] <= self.rows else in_blocks(self.product, flat, self.rows)
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
@@ -95,7 +93,7 @@ class PrepackedLinear(RowBlocks):
 
 
 class TwoProducts(RowBlocks):
-    """A linear that multiplies the rows of answers with its weights as it keeps them, those of prompts with wider ones."""
+    """A linear that uses its stored weights for decode and widened weights for prefill."""
 
     widened: Widened | None
 
@@ -116,8 +114,8 @@ class Int8Linear(TwoProducts):
         self.in_features, self.out_features = linear.in_features, linear.out_features
         self.bias = linear.bias
         weight = linear.weight.detach().float()
-        # Rounded before it divides: what comes out is multiplied by the rounded one, and a row must not be off by half a per
-        # cent (measured: 95.2 % instead of 94.4 % of greedy choices as in bf16).
+        # Round the scale before dividing: outputs are multiplied by the rounded scale, so a row could be off by half a per cent
+        # (measured: 95.2 % instead of 94.4 % of greedy choices match bf16).
         scales = (weight.abs().amax(1) / 127).clamp_min(1e-12).to(linear.weight.dtype)
         quantised = (weight / scales.float()[:, None]).round().clamp(-127, 127).to(torch.int8)
         self.weight = WeightFacts.of(linear.weight)
@@ -143,7 +141,7 @@ class Int8Linear(TwoProducts):
 
 
 class StoredLinear(TwoProducts):
-    """bf16 weights where they are, which is in the checkpoint's file: of one linear, or of several that read the same rows."""
+    """A linear on bf16 weights mapped from the checkpoint. It may combine several linears with the same input."""
 
     def __init__(self, *parts: nn.Linear) -> None:
         super().__init__()
@@ -167,8 +165,7 @@ class StoredLinear(TwoProducts):
 
 
 class Widened(RowBlocks):
-    """The same linear with its weights in a dtype that the processor multiplies well, which they are only while they are
-    multiplied with."""
+    """The same linear, with weights converted to a fast native dtype only during the multiplication."""
 
     def __init__(self, narrow: TwoProducts) -> None:
         super().__init__()
@@ -183,7 +180,7 @@ class Widened(RowBlocks):
         return Widened(self._narrow(linear))
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``: all rows meet a part of the weights before the next is made."""
+        """``[n, in] -> [n, out]``. Each tile is applied to all rows before the next is widened."""
         out = flat.new_empty(len(flat), self.out_features)
         wide, start = flat.to(self._dtype), 0
         for weight in self._tiles(self._dtype, max(1, _TILE_BYTES // (self._dtype.itemsize * self.in_features))):
@@ -202,7 +199,7 @@ def prepacks() -> bool:
 
 @contextmanager
 def of_prompts() -> Iterator[None]:
-    """Within this context all rows are of prompts."""
+    """Treat all rows as prefill within this context."""
     token = _prompts.set(True)
     try:
         yield
@@ -211,7 +208,7 @@ def of_prompts() -> Iterator[None]:
 
 
 class BlockedLinear(RowBlocks, nn.Linear):
-    """A plain linear that runs on at most ``rows`` rows at a time, and never on one row that has been cut off."""
+    """A plain linear that runs on at most ``rows`` rows at a time, and never on a single leftover row."""
 
     def __init__(self, linear: nn.Linear) -> None:
         nn.Module.__init__(self)
@@ -225,8 +222,8 @@ class BlockedLinear(RowBlocks, nn.Linear):
 
 
 def in_blocks(run: Callable[[torch.Tensor], Any], flat: torch.Tensor, rows: int, fewest: int = 2) -> Any:
-    """``run`` on every ``rows`` rows of ``flat``; outputs (one tensor or several) are joined. A last block of fewer than
-    ``fewest`` rows gets company."""
+    """Apply ``run`` to blocks of ``rows`` rows and join the outputs (one tensor or several). The last block is padded to
+    ``fewest`` rows."""
     last = len(flat) % rows
     whole = functional.pad(flat, (0, 0, 0, fewest - last)) if 0 < last < fewest else flat
     parts = [run(block) for block in whole.split(rows)]
@@ -236,7 +233,7 @@ def in_blocks(run: Callable[[torch.Tensor], Any], flat: torch.Tensor, rows: int,
 
 
 def joined(parts: Sequence[nn.Linear]) -> nn.Linear:
-    """One linear of several that read the same rows."""
+    """Fuse linears with the same input into one."""
     if len(parts) == 1:
         return parts[0]
     whole = nn.Linear(1, 1, bias=False)
@@ -266,8 +263,7 @@ def straighten(root: nn.Module) -> None:
 
 
 def routers(root: nn.Module) -> Iterator[nn.Module]:
-    """Modules that choose experts with a weight of their own, without a linear: leaves with a matrix called ``weight`` that are
-    no norms (which have one row of weights for each head)."""
+    """MoE routers that are not linears: leaf modules with a ``weight`` matrix, except norms with one row per head."""
     for module in root.modules():
         matrix = module._parameters.get("weight")
         known = isinstance(module, nn.Linear | nn.Embedding | nn.modules.conv._ConvNd) or any(
@@ -329,11 +325,9 @@ def _close(got: torch.Tensor, expected: torch.Tensor) -> bool:
 
 
 # --- experts ----------------------------------------------------------------------------------------------------------
-# Mixture-of-experts layers whose rows do not depend on their company.
-#
-# transformers dispatches experts through an interface; its own implementations give one expert whatever rows came to it, one
-# row alone included, and one row takes another kernel, as do more than 32. Here every expert sees 2 to 32 rows at a time, and a
-# row's experts are added in the order of its own choice, as transformers' grouped products are, and rounded where those are.
+# Batch-invariant mixture of experts. transformers passes an expert any number of rows, but one row or more than 32 select other
+# kernels. Here every expert gets 2 to 32 rows at a time. A row's experts are summed in the order chosen; order and rounding match
+# transformers' grouped products.
 
 NAME: Final = "meshd_experts"
 _MIN_ROWS: Final = 2
@@ -390,7 +384,7 @@ def _expert(module: Any, expert: int, rows: torch.Tensor) -> torch.Tensor:
 
 def _product(rows: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, transposed: bool) -> torch.Tensor:
     out = functional.linear(rows, weight.T if transposed else weight)
-    return out if bias is None else out.add_(bias)  # grouped products know no bias: rounded before it
+    return out if bias is None else out.add_(bias)  # grouped products round before the bias
 
 
 ALL_EXPERTS_FUNCTIONS.register(NAME, experts)

@@ -1,8 +1,8 @@
-"""An architecture's own modules, cut to a layer range, with the checkpoint's bytes in place.
+"""A transformers model cut to a layer range: loading, LongRoPE and forward passes.
 
-The whole model is built without memory (meta device) from its config, so that every choice made per layer number is right; then
-it is pruned to ``[start, end)``, layers are renumbered from 0, and only that range's tensors are put in, zero-copy where dtype
-and layout allow. Remote code is never run. Raises `ModelRefused` for anything that would make the result wrong.
+The whole model is first built on the meta device, so that settings that depend on the layer number are right. It is then pruned
+to ``[start, end)`` and renumbered from 0. Only that range's tensors are loaded, zero-copy where dtype and layout allow. Remote
+code is never run. Raises `ModelRefused` for anything that would make the result wrong.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ DTYPES: Final[dict[str, torch.dtype]] = {
 
 
 class PassThrough(nn.Module):
-    """Stands where a module of another stage would be."""
+    """Placeholder for a module of another stage."""
 
     def forward(self, x: Any = None, *_args: Any, **_kwargs: Any) -> Any:
         return x
 
 
 class NoPositions(nn.Module):
-    """Stands for learned position embeddings on a later stage, where their sum is discarded anyway."""
+    """Placeholder for learned position embeddings on a later stage, which discards their sum."""
 
     def forward(self, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         return torch.zeros(1)
@@ -89,7 +89,7 @@ class Skeleton:
     dtype: str
     torch_dtype: torch.dtype
     per_layer: dict[str, list[Any]]  # the range's share of PER_LAYER_SETTINGS
-    where: dict[str, str]  # parameter name -> what people call it
+    where: dict[str, str]  # parameter name -> readable label
     checkpoint: TensorIndex
 
     @property
@@ -101,7 +101,7 @@ class Skeleton:
         return self.held.start == 0
 
     def at_most(self, rows: int) -> int:
-        """``rows``, or as many as the model has positions for: learned ones end, and some rotary ones change there."""
+        """``rows``, capped at the model's position limit, where learned positions end and some rotary ones change."""
         context = getattr(self.config, "max_position_embeddings", None)
         return min(rows, context) if isinstance(context, int) and context > 0 else rows
 
@@ -135,7 +135,7 @@ def read_config(folder: Path) -> Any:
     """The model's config; refuses what cannot be cut, and what is not stored as plain numbers."""
     try:
         config = AutoConfig.from_pretrained(str(folder), trust_remote_code=False, local_files_only=True)
-    except StrictDataclassError as error:  # in several lines, of which the last says what is wrong
+    except StrictDataclassError as error:  # the message's last line has the reason
         raise ModelRefused(f"{folder / 'config.json'}: {str(error).splitlines()[-1].strip()}") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:  # the last for a dtype that torch lacks
         raise ModelRefused(f"{folder / 'config.json'}: {str(error).splitlines()[0]}") from None
@@ -153,7 +153,7 @@ def read_config(folder: Path) -> Any:
 
 
 def checkpoint_dtype(config: Any) -> str:
-    """How this project spells the dtype that a config declares; fp32 if it declares none."""
+    """meshd's name for the config's dtype; fp32 if it declares none."""
     declared = getattr(config, "dtype", None) or getattr(config.get_text_config(), "dtype", None)
     return {torch.bfloat16: "bf16", torch.float16: "fp16"}.get(declared, "fp32")
 
@@ -165,7 +165,7 @@ def _blank(config: Any, dtype: torch.dtype) -> Any:
     else:
         raise ModelRefused(f"{config.model_type} is not a causal language model that this engine knows")
     try:
-        # nothing is to be initialised: even without memory that takes a second
+        # Skip initialisation: it takes a second even on the meta device.
         with lean.without_algebra(), no_init_weights(), torch.device("meta"):
             model = factory.from_config(config, dtype=dtype, trust_remote_code=False)
     except (ValueError, TypeError, KeyError, ImportError) as error:
@@ -207,7 +207,7 @@ def _prune(model: Any, parts: ModelParts, checkpoint: TensorIndex, held: LayerRa
 
 
 def numbered(layer: nn.Module) -> list[tuple[nn.Module, str]]:
-    """The modules of a layer that know its number, each with what it calls it."""
+    """The submodules that store the layer's number, each with the attribute name."""
     return [
         (module, name)
         for module in layer.modules()
@@ -217,7 +217,7 @@ def numbered(layer: nn.Module) -> list[tuple[nn.Module, str]]:
 
 
 def _replace_ends(model: Any, parts: ModelParts, *, first: bool, last: bool) -> None:
-    """Put stand-ins where embedding, norm, head and other senses would be but are not this stage's."""
+    """Replace embedding, norm, head and non-text modules with placeholders unless this stage needs them."""
     decoder, embedding = parts.decoder, model.get_input_embeddings()
     for name, module in list(decoder.named_children()):
         # a norm without weights stays: some architectures use the same one before the layers
@@ -298,21 +298,19 @@ def _parameters_locked(module: nn.Module) -> Iterator[None]:
 
 
 # --- LongRoPE ---------------------------------------------------------------------------------------------------------
-# Rotary frequencies of which a model has two sets: one for texts up to some length, another for longer ones (LongRoPE).
+# LongRoPE has two sets of rotary frequencies, for short and for long texts. transformers selects by the highest position in a
+# pass, which covers the whole prompt. Here prompts are chunked and replays mix prompt and answer. So each row selects its own
+# set: by the prompt's length, or by its position if it follows the prompt.
 #
-# transformers takes the set by the longest position of a forward pass, which is the whole prompt there. Here a prompt comes in
-# chunks, and a replay has rows of prompt and answer in one, so every row is given the set that it had in that pass: by the
-# length of the prompt, or by its own position behind it. Then a row's frequencies depend on neither chunks nor replays.
-#
-# An answer that grows over the limit has keys of the one set before it and of the other behind it, except in architectures that
-# begin anew at that place (Phi-3): there what a session has is forgotten, and comes again as after any loss.
+# An answer that crosses the limit has keys from both sets. Phi-3 recomputes instead: the session is dropped and replayed as after
+# any loss.
 
 KIND: Final = "longrope"
 
 
 class TwoRanges:
-    """Stands before the rotary module of a decoder. ``reached`` is a length that every row of the next pass counts as having
-    reached: its prompt's. ``limit`` is the longest text of the first set."""
+    """LongRoPE wrapper for a decoder's rotary module. ``reached`` is the prompt length, the least that any row of the next pass
+    counts as. ``limit`` is the longest text that uses the first set."""
 
     def __init__(self, rotary: Any, limit: int) -> None:
         self.limit: Final = limit
@@ -322,7 +320,7 @@ class TwoRanges:
 
     @classmethod
     def of(cls, skeleton: Any) -> TwoRanges | None:
-        """For a model that has two sets; it computes every row with its own from now on."""
+        """Install per-row selection if the model has two frequency sets."""
         rope = getattr(skeleton.config, "rope_parameters", None) or {}
         rotary = getattr(skeleton.decoder, "rotary_emb", None)
         if rope.get("rope_type") != KIND or rotary is None:
@@ -334,7 +332,7 @@ class TwoRanges:
         if not bool(beyond.any()):
             cos, sin = self._run(x, position_ids)
             return cos, sin
-        # one position beyond the limit beside them makes it the second set for all
+        # one extra position beyond the limit selects the second set for all rows
         mark = position_ids.new_full((len(position_ids), 1), self.limit)
         cos, sin = (part[:, :-1] for part in self._run(x, torch.cat([position_ids, mark], 1)))
         if bool(beyond.all()):
@@ -344,25 +342,23 @@ class TwoRanges:
 
 
 def begins_anew(model: Any) -> bool:
-    """True for an architecture that computes a text again when it grows over the limit: it says so where it generates."""
+    """True if the architecture's generation code recomputes a text that grows over the limit."""
     own = type(model).prepare_inputs_for_generation is not GenerationMixin.prepare_inputs_for_generation
     return own and hasattr(model.config, "original_max_position_embeddings")
 
 
 # --- forward passes ---------------------------------------------------------------------------------------------------
-# Running a cut model's own ``forward`` over a sub-range of its layers, with residuals going in and coming out.
-#
-# The model's forward is used as it is, because masks, rotary positions, scalings and caps live there. Where a residual enters,
-# a hook replaces whatever the model computed before that layer (its embedding, scalings, norms); where one leaves, a hook keeps
-# the last layer's output. One pass at a time: the focus on a sub-range is state of the modules.
+# The model's own ``forward`` runs unchanged, because it holds the masks, RoPE, scalings and caps. One hook replaces the first
+# layer's input with the incoming residual. Another captures the last layer's output. Only one pass can run at a time, because the
+# focus on a sub-range is module state.
 
 
 class _Reached(Exception):
-    """The wanted layer's input is there; nothing after it is needed."""
+    """Aborts a pass once the wanted layer's input is captured."""
 
 
 class Passes:
-    """A skeleton that can be run. Rows are ``[n, hidden]`` residuals or ``[n]`` token ids."""
+    """Forward passes over a skeleton. Rows are ``[n, hidden]`` residuals or ``[n]`` token ids."""
 
     def __init__(self, skeleton: Skeleton) -> None:
         self.skeleton = skeleton
@@ -384,11 +380,11 @@ class Passes:
 
     @property
     def begins_anew_at(self) -> int | None:
-        """The length beyond which a session that began shorter is computed again from its beginning; None for most models."""
+        """The length beyond which a session that began shorter is recomputed; None for most models."""
         return self._ranges.limit if self._ranges is not None and begins_anew(self.skeleton.model) else None
 
     def count_as(self, length: int) -> None:
-        """From now on every row belongs to a text of at least this length (see LongRoPE above): its prompt's."""
+        """Set the prompt length, the minimum text length that LongRoPE assumes for later rows."""
         if self._ranges is not None:
             self._ranges.reached = length
 
@@ -408,7 +404,7 @@ class Passes:
         return out.logits[0]
 
     def embed(self, ids: torch.Tensor) -> torch.Tensor:
-        """What enters layer 0 for ``ids``."""
+        """The input of layer 0 for ``ids``."""
         first = LayerRange(self.skeleton.held.start, self.skeleton.held.start + 1)
         self.focus(first)
         self._stop_at_entry = True
@@ -460,7 +456,7 @@ class Passes:
             self._enter = rows[None]
         if not rows.is_floating_point():
             inputs["input_ids"] = rows[None]
-        elif self.skeleton.first:  # embeddings may have another width than residuals; what becomes of these is replaced
+        elif self.skeleton.first:  # embeddings may differ in width from residuals; their result is replaced
             inputs["input_ids"] = positions.new_zeros(1, len(rows))
         else:
             inputs["inputs_embeds"] = rows[None]

@@ -1,11 +1,10 @@
-"""The layers a worker holds, and what can be computed with them.
+"""The torch pipeline stage: a worker's layers and the computations on them.
 
-Knows tensors, sessions' states and steps; knows nothing of sockets, queues, sampling or budgets. One thread. A session runs one
-sub-range of the held layers; its state belongs to that sub-range.
+Handles tensors, session states and steps, but not sockets, queues, sampling or budgets. Single-threaded. A session and its state
+belong to one sub-range of the held layers.
 
-Where the arithmetic is deterministic (see `determinism`), a row's result depends on the session's tokens and ``prompt_len`` only:
-not on chunks, company, or whether it is a replay. Errors: `ModelRefused` at construction, `NeedRows` and `RangeNotHeld` from
-steps, before anything is computed.
+With deterministic arithmetic (see `determinism`), a row's result depends only on the session's tokens and ``prompt_len``, not on
+chunking, batching or replay. Errors: `ModelRefused` at construction; `NeedRows` and `RangeNotHeld` before a step computes.
 """
 
 from __future__ import annotations
@@ -166,8 +165,8 @@ class TorchStage:
         return torch.empty(0, self.hidden_size, dtype=self._skeleton.torch_dtype)
 
     def _run(self, layers: LayerRange, items: Sequence[Item], head: bool) -> list[torch.Tensor]:
-        """The items' emitted rows. Some linears have another product for the rows of prompts (see `linears`), so there those
-        run by themselves, and an item that has rows of both kinds in two parts."""
+        """The items' emitted rows. If the linears have a separate prefill path (see `linears`), prompt rows run separately and
+        mixed items are split."""
         run = self._run_packed if self.packs else self._run_single
         if not self._widens:
             return run(layers, items, head)
@@ -184,7 +183,7 @@ class TorchStage:
     # --- packed -------------------------------------------------------------------------------------------------------
 
     def _lay_out(self, items: Sequence[Item]) -> tuple[StepLayout, torch.Tensor]:
-        """The step's segments and its rows, with idle rows added where their number asks for it (see `determinism`)."""
+        """The step's segments and rows, padded with idle rows as needed (see `determinism`)."""
         segments: list[SessionRows] = []
         offset = 0
         for item in items:
@@ -250,7 +249,7 @@ class TorchStage:
         return state.cache
 
     def _begin_anew(self, item: Item) -> None:
-        """Forget a session whose frequencies change with this step, in an architecture that has no keys of both kinds."""
+        """Drop a session whose LongRoPE set changes in this step, if the architecture cannot mix keys of both sets."""
         limit, state = self._passes.begins_anew_at, item.state
         if limit is None or not isinstance(state, SingleState) or max(item.prompt_len, state.counts_as) > limit:
             return
@@ -282,7 +281,7 @@ class TorchStage:
         parts = []
         for piece in self._pieces(item.start, item.n):
             positions = torch.arange(item.start + piece.start, item.start + piece.stop)[None]
-            if piece.stop <= quiet:  # nothing of it is asked for
+            if piece.stop <= quiet:  # none of its rows is emitted
                 self._passes.residual(layers, item.rows[piece], positions, cache)
             else:
                 keep = torch.arange(max(piece.start, quiet), piece.stop) - piece.start
@@ -299,13 +298,13 @@ class TorchStage:
         return torch.cat(parts)
 
     def _pieces(self, start: int, n: int) -> list[slice]:
-        """What of ``n`` rows goes through the model at once."""
+        """Split ``n`` rows into forward passes."""
         return [slice(i, i + 1) for i in range(n)] if self._row_by_row and start else [slice(0, n)]
 
     # --- start --------------------------------------------------------------------------------------------------------
 
     def _decide_packing(self) -> bool:
-        """Pack if the architecture allows it. What runs is tried on the loaded layers; ModelRefused if nothing is right."""
+        """Pack if the architecture allows it. Tests the mode on the loaded layers; raises ModelRefused if none is correct."""
         skeleton = self._skeleton
         kind = skeleton.config.model_type
         why = determinism.may_pack(skeleton.config)
@@ -318,7 +317,7 @@ class TorchStage:
         self.warnings.append(why)
         determinism.use_plain(skeleton)
         self.packs = False
-        # Recurrent layers of some architectures take rows behind a state only one by one.
+        # Some recurrent layers accept only one row at a time once they have state.
         for self._typed_caches, self._row_by_row in ((True, False), (False, False), (True, True)):
             if determinism.agrees(self._passes, self._chunks):
                 return False
@@ -337,7 +336,7 @@ class TorchStage:
         return state.boundary(0, start)
 
     def _swap_linears(self, prepack: str, budget_bytes: int | None) -> str:
-        """Put faster linears in; returns the name of what runs."""
+        """Swap in faster linears and return the path's name."""
         model = self._skeleton.model
         copy = sum(child.weight.nbytes for _, _, child in linears.linears(model) if isinstance(child, torch.nn.Linear))
         fits = budget_bytes is None or self._count_private() + copy <= budget_bytes
@@ -356,14 +355,14 @@ class TorchStage:
         return path if swapped else "plain"
 
     def _spare_head(self) -> None:
-        """Of a prompt one row meets the head: for that the widest of all weights need not be widened."""
+        """Do not widen the head, the widest weight: only one row of a prompt reaches it."""
         head = self._skeleton.model.get_output_embeddings() if self._fused is None else self._fused.head
         if isinstance(head, linears.TwoProducts):
             head.widened = None
 
     def _swap_checked(self, make: linears.Swap) -> bool:
-        """True if faster linears run. Some architectures use a linear's weights without calling it (Mamba its step's), and the
-        drop-ins have none: there the plain ones stay."""
+        """Swap in faster linears; True on success. Drop-ins expose no weights, so an architecture that reads them directly
+        (Mamba, for its step) keeps the plain linears."""
         skeleton, passes = self._skeleton, self._passes
         before = determinism.sample_output(passes)
         passes.focus(self.layers)
@@ -406,7 +405,7 @@ class TorchStage:
         return True
 
     def _prove(self) -> bool:
-        """Turn on what makes arithmetic deterministic, and try it; a warning says so where it does not hold."""
+        """Enable deterministic arithmetic and test it. Warns if the test fails."""
         if not self.packs:
             self.warnings.append("deterministic arithmetic is off: sessions are not packed")
             return False
@@ -420,7 +419,7 @@ class TorchStage:
         elif not determinism.steady_alone(self._skeleton.model if self._fused is None else self._fused):
             self._computed_rows = determinism.at_least_two
         trouble = determinism.trial(self, self._skeleton)
-        if trouble and self._widens:  # what stands between linears may not be steady at one row either
+        if trouble and self._widens:  # operators between linears may also round differently for one row
             self._computed_rows = determinism.at_least_two
             trouble = determinism.trial(self, self._skeleton)
         if trouble:

@@ -1,8 +1,7 @@
-"""A checkpoint's tensors: which file holds each, their shapes, and zero-copy views of the bytes.
+"""Memory-mapped checkpoint weights: the tensor index, zero-copy views, and the tensors that a layer range needs.
 
-Owns the reading of ``model.safetensors`` or ``model.safetensors.index.json`` with its parts. The second half of the file
-finds the tensors that a layer range needs. Only the headers of files that hold a wanted tensor are read, and
-only the pages of tensors that are touched become resident: several workers on one host share one physical copy.
+Reads ``model.safetensors``, or ``model.safetensors.index.json`` and its parts. A header is read only if its file holds a needed
+tensor. Only touched pages become resident, and workers on one host share them.
 
 Files are mapped read-only and must never be rewritten in place (write a new name, then rename). Sizes in bytes. Everything
 wrong with a file raises `ModelRefused` naming the file, and the tensor where there is one.
@@ -47,7 +46,7 @@ _DTYPES: Final[Mapping[str, torch.dtype]] = {
 
 @dataclass(frozen=True, slots=True)
 class TensorEntry:
-    """Where one tensor lies: byte offsets are from the start of the file."""
+    """A tensor's location, as byte offsets from the start of the file."""
 
     name: str
     dtype: torch.dtype
@@ -71,7 +70,7 @@ class TensorFile:
         if count == 0:
             return torch.empty(entry.shape, dtype=entry.dtype)
         with warnings.catch_warnings():
-            # torch remarks that the mapping is read-only; that is the point of it
+            # torch warns that the mapping is read-only, which is intended
             warnings.filterwarnings("ignore", message="The given buffer is not writable")
             raw = torch.frombuffer(self._mapped(), dtype=torch.uint8, count=count, offset=entry.start)
         if entry.start % entry.dtype.itemsize:
@@ -203,11 +202,9 @@ def _entry_untrusted(name: str, fields: Any, base: int, size: int) -> TensorEntr
 
 
 # --- placement --------------------------------------------------------------------------------------------------------
-# Which tensors of a checkpoint a layer range needs, and what they are called in a model cut to that range.
-#
-# Names are resolved with transformers' own renamings (old spellings, fused experts), so a checkpoint as it lies on the Hub is
-# understood. Owns no bytes: it reads names and shapes, and raises `ModelRefused` naming file, tensor and layer when a tensor of
-# the range is absent, misshapen, or cannot be placed, which is how an architecture that cannot be cut shows itself.
+# Names are resolved with transformers' own renamings (old spellings, fused experts), so Hub checkpoints load unchanged. Only
+# names and shapes are read. An absent, misshapen or unplaceable tensor raises `ModelRefused` naming file, tensor and layer. This
+# also detects architectures that cannot be cut.
 
 BEFORE_LAYERS: Final = frozenset({
     "embed_tokens", "embeddings", "wte", "wpe", "embed_in", "word_embeddings", "word_embeddings_layernorm", "embed_positions",
@@ -240,7 +237,7 @@ def anatomy(model: Any) -> ModelParts:
         decoder = model.base_model
     names = {module: name for name, module in model.named_modules()}
     num_layers = config.num_hidden_layers
-    # some models give themselves for their decoder, which is then further in
+    # some models return themselves as the decoder; the real one is nested
     for owner, (name, child) in ((module, item) for module in decoder.modules() for item in module.named_children()):
         if isinstance(child, nn.ModuleList) and len(child) == num_layers:
             head = model.get_output_embeddings()
@@ -261,7 +258,7 @@ def anatomy(model: Any) -> ModelParts:
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """A tensor of the checkpoint and what the whole model calls it; ``as_stored``: it is not one of several that become one."""
+    """A checkpoint tensor and its name in the whole model. ``as_stored``: it is not merged with others."""
 
     source: str
     target: str
@@ -282,7 +279,7 @@ def named(model: Any, checkpoint: TensorIndex) -> list[Named]:
 
 
 def with_stored_head(parts: ModelParts, tensors: Iterable[Named]) -> ModelParts:
-    """``parts`` with a head that is not tied where the checkpoint has one: configs have been wrong about that."""
+    """``parts`` with the head untied if the checkpoint stores one, since configs can be wrong about tying."""
     stored = any(tensor.target == f"{parts.head_path}weight" for tensor in tensors)
     return replace(parts, tied=parts.tied and not stored)
 
@@ -306,7 +303,7 @@ def place(
     for tensor in tensors:
         source, target = tensor.source, tensor.target
         if tensor.as_stored and target not in shapes:
-            continue  # something that older code kept, such as frequencies: no module wants it
+            continue  # an unused legacy tensor, such as frequencies
         where = placer.where(source, target)
         if where is None:
             continue
@@ -321,7 +318,7 @@ def place(
 
 
 class _Placer:
-    """Says where a tensor belongs: the answer names it for people, None means that this range does not need it."""
+    """Maps a tensor to a readable label of its place, or to None if this range does not need it."""
 
     def __init__(self, model: Any, parts: ModelParts, layers: LayerRange) -> None:
         self._kind = type(model).__name__
