@@ -1,4 +1,4 @@
-"""The engine for GGUF models: layers computed by llama.cpp, quantised as they are. A process of its own, without torch.
+"""The llama.cpp engine: runs GGUF models without dequantising them, in its own process, without torch.
 
-`slices` writes the file that the library loads, `library` is the way into the library, `stage` holds sessions and computes.
+`slices` writes the file that the library loads, `library` has the bindings, and `stage` holds sessions and computes.
 """

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
-    """A stage of llama.cpp."""
+    """Load a llama.cpp stage."""
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # brings numpy: PINGs are answered meanwhile
 
     stage = LlamaStage(

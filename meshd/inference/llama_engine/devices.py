@@ -1,7 +1,7 @@
-"""What this build of llama.cpp computes with: the processor's features that it uses, and the GPUs that its backends find.
+"""Device detection: the CPU features and GPUs that this build of llama.cpp can use.
 
-``python -m meshd.inference.llama_engine.devices`` prints the GPUs as JSON. The daemon asks that way (`node/placement.py`): a
-GPU's driver takes memory, and may end the process that loads it. Standard library only, so that the answer is quick.
+``python -m meshd.inference.llama_engine.devices`` prints the GPUs as JSON. The daemon runs it as a subprocess
+(`node/placement.py`), because a GPU driver takes memory and may crash. Standard library only, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _FEATURES: Final = (
 
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
-    """One of the libraries in ``llama-cpp-python``, or in the folder that this package is told to use instead."""
+    """Load a shared library from ``llama-cpp-python``, or from that package's override folder."""
     package = importlib.util.find_spec("llama_cpp")
     folder = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(str(package and package.origin)).parent / "lib")
     names = (f"lib{name}.so", f"lib{name}.dylib", f"{name}.dll")

@@ -1,9 +1,8 @@
-"""The way into llama.cpp: a loaded slice, and a context that takes rows in and gives rows out.
+"""llama.cpp bindings: a loaded slice, and a context that computes rows.
 
-Only this module calls the package ``llama-cpp-python``, and only its low-level functions. Rows enter and leave in the middle of
-the computation, by the public evaluation callback (`tap.c`). The library ends the process where others raise, so it gets
-nothing here that it would refuse. Errors: ModelRefused for a file that it does not load, MemoryError for a context that does
-not fit.
+Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave mid-graph through the public
+evaluation callback (`tap.c`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file
+that does not load, MemoryError for a context that does not fit.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from meshd.inference.llama_engine.devices import gpus, shared_library
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 F32, F16 = 0, 1
-"""Types of keys and values, as the library counts them."""
+"""The library's ids of KV cache types."""
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _U8 = ctypes.POINTER(ctypes.c_uint8)
@@ -63,7 +62,7 @@ def _traits(kind: int) -> Any:
 
 
 def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
-    """The values of quantised blocks as float32: those that the ``gguf`` package gives, several times as fast."""
+    """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
     values, size = gguf.GGML_QUANT_SIZES[kind]
     traits = _traits(int(kind))
     if (traits.values, traits.size) != (values, size) or not traits.widen:  # another version's, or nothing to do
@@ -74,7 +73,7 @@ def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
 
 
 class _Steps:
-    """ggml's functions for a step of a computation."""
+    """ggml's functions for a node of the compute graph."""
 
     def __init__(self) -> None:
         ggml = shared_library("ggml-base")
@@ -90,7 +89,7 @@ class _Steps:
 
 @functools.cache
 def _native_tap() -> Any:
-    """The callback in C, compiled when it is first wanted; None where there is no compiler."""
+    """The C callback, compiled on first use; None without a compiler."""
     source = Path(__file__).with_name("tap.c")
     with tempfile.TemporaryDirectory() as folder:
         binary = Path(folder) / "tap.so"
@@ -108,9 +107,8 @@ def describe() -> str:
 
 
 class Model:
-    """A slice, mapped into memory. ``repacked``: weights are copied into the order in which the processor reads them fastest, as
-    far as the library has such an order for their type. ``gpu`` names the GPU that gets all layers. ``weights`` False loads the
-    vocabulary alone."""
+    """A memory-mapped slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type.
+    ``gpu`` names the GPU that gets all layers. ``weights`` False loads only the vocabulary."""
 
     def __init__(self, path: Path, *, repacked: bool = False, gpu: str = "", weights: bool = True) -> None:
         lib.llama_log_set(_QUIET, None)
@@ -119,7 +117,7 @@ class Model:
         if gpu and not found:
             raise EngineFailed(f"llama.cpp does not find the GPU {gpu} any more")
         self.gpu_model = found[0][0] if found else ""
-        # Always a list: left to itself, a build with a GPU backend computes prompts there although the weights are not.
+        # Always pass a list: by default a GPU build runs prefill on the GPU even if the weights are not there.
         self._devices = (_ADDRESS * 2)(*(handle for _, handle in found))
         options = lib.llama_model_default_params()
         options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
@@ -145,7 +143,7 @@ class Model:
 
     @property
     def begin_ids(self) -> list[int]:
-        """What the library puts before raw text."""
+        """The ids that the library prepends to raw text."""
         adds = lib.llama_vocab_get_add_bos(self._vocabulary)
         return [int(lib.llama_vocab_bos(self._vocabulary))] if adds else []
 
@@ -155,8 +153,7 @@ class Model:
 
 
 class Context:
-    """Keys and values of up to ``sessions`` sequences in one pool of ``cells``, and the computation over them. ``rows`` is
-    the most that `run` takes at once."""
+    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows."""
 
     def __init__(self, model: Model, *, cells: int, sessions: int, rows: int, threads: int, kv_type: int) -> None:
         self.cells = cells
@@ -170,16 +167,16 @@ class Context:
         options.flash_attn_type = _flash_attention(kv_type, model.gpu_model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
-        options.swa_full = True  # keep what has left a sliding window: else nothing can be taken back
+        options.swa_full = True  # keep tokens outside the sliding window, for rollback
         kind, native = lib.ggml_backend_sched_eval_callback, _native_tap()
-        # Kept, as is the tap: the library has no more than their addresses.
+        # Keep references to the callback and the tap: the library holds only their addresses.
         self._callback = ctypes.cast(native, kind) if native else kind(self._see)
         options.cb_eval, options.cb_eval_user_data = self._callback, ctypes.addressof(self._tap)
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no room for the keys and values of {cells} tokens")
         self._memory = lib.llama_get_memory(self._handle)
-        # Made once: after each pass the weights have driven Python out of the caches, and every line counts.
+        # Allocate once: each pass evicts Python from the CPU caches, so every line is costly.
         self._batch = lib.llama_batch_init(rows, 0, 1)
         for row in range(rows):
             self._batch.token[row], self._batch.n_seq_id[row] = 0, 1
@@ -197,9 +194,9 @@ class Context:
         wanted: list[bool],
         goes_on: bool,
     ) -> Array | None:
-        """Compute float32 ``rows``, which replace the result of the step ``entry``. What comes out is the result of the step
-        ``leave``, or, if that is "", the logits of the ``wanted`` rows. None: the pool is full, and nothing has changed.
-        ``goes_on``: the layers behind ``leave`` are computed too."""
+        """Run one pass, injecting float32 ``rows`` as the result of the graph node ``entry``. Returns the result of node
+        ``leave``, or the logits of the ``wanted`` rows if ``leave`` is "". If the pool is full, returns None and changes nothing.
+        ``goes_on`` also computes the layers after ``leave``."""
         batch = self._batch
         batch.n_tokens = n = len(rows)
         self._rows[:n] = rows
@@ -237,7 +234,7 @@ class Context:
         return bool(tap.goes_on)
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Free the cells of a sequence from position ``start`` on, as far as no other has them too."""
+        """Free a sequence's cells from position ``start`` on, unless another sequence shares them."""
         lib.llama_memory_seq_rm(self._memory, sequence, start, -1)
 
     def share(self, source: int, sequence: int, start: int, end: int = _MANY) -> None:
@@ -250,19 +247,19 @@ class Context:
         return data[: lib.llama_state_get_data(self._handle, data.ctypes.data_as(_U8), len(data))]
 
     def restore(self, data: Array) -> None:
-        """Replace everything by what `save` gave, laid into the first cells in the same order."""
+        """Replace the KV cache with the output of `save`, compacted in the same order."""
         if not lib.llama_state_set_data(self._handle, data.ctypes.data_as(_U8), len(data)):
             raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
 
     def close(self) -> None:
-        """Give the memory back."""
+        """Free the memory."""
         lib.llama_batch_free(self._batch)
         lib.llama_free(self._handle)
 
 
 def _flash_attention(kv_type: int, gpu_model: str) -> int:
-    """1 on a processor: without it company changes the last bits, and a shared pool is slower. -1: if the GPU has it. 0 for plain
-    float32, and for Mesa's software GPU, which crashes after the library has enlarged this kernel's buffer (Mesa 22.3)."""
+    """The flash attention setting. 1 on a CPU: without it batching changes the last bits, and a shared pool is slower. -1: use it
+    if the GPU has it. 0 for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3)."""
     if kv_type == F32 or gpu_model.startswith("llvmpipe"):
         return 0
     return -1 if gpu_model else 1

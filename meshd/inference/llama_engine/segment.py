@@ -1,9 +1,8 @@
-"""Consecutive layers of a GGUF model as one slice: loaded, and with the pool of cells that holds its sessions' keys and values.
+"""Segments: consecutive GGUF layers loaded as one slice, with the pool of KV cache cells for their sessions.
 
-Attention sums in the order of the pool's cells. So the cells of forgotten tokens stay occupied, else another session's next
-token would come to lie before its earlier ones, and the last bits of all its later rows would change. When the pool is full,
-all sessions are laid into it anew, in their order; if too little was to be gained, into a larger one. Sequences are numbered
-by the stage, the same in all its segments. One thread.
+Attention sums in cell order, so the cells of dropped tokens stay occupied. Otherwise a session's next token could land before its
+earlier ones and change the last bits of all later rows. A full pool is compacted in order, and enlarged if that frees too little.
+The stage assigns sequence numbers, the same in all its segments. Single-threaded.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
 GONE: Final = 0  # the sequence that has the cells of forgotten tokens
-FREE: Final = 4  # a pool is enlarged when less than one cell of so many would be free
+FREE: Final = 4  # a pool grows when less than 1/FREE of it would be free
 FIRST_CELLS: Final = 2048
-PASS_ROWS: Final = 64  # the most that one pass computes, and gives logits for: as the library's tiles of attention
+PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +78,7 @@ class Segment:
         return self._model.gpu_model
 
     def close(self) -> None:
-        """Give the memory back; nothing can be computed any more."""
+        """Free the memory. The segment is unusable afterwards."""
         self._context.close()
         self._model.close()
         if self._lock is not None:
@@ -97,9 +96,9 @@ class Segment:
         *,
         head_only: bool = False,
     ) -> Array:
-        """One pass: rows through those of ``layers`` that are here, or the logits of the ``wanted`` ones. Where ``layers`` begin
-        within the segment, the library computes those before them for nothing. ``head_only``: the rows are already what comes
-        out of the last layer."""
+        """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones. If
+        ``layers`` start mid-segment, earlier layers are computed and discarded. ``head_only``: the rows are already the last
+        layer's output."""
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
         leave = self._result_of(end) if wanted is None else ""
@@ -118,7 +117,7 @@ class Segment:
         return out
 
     def _result_of(self, end: int) -> str:
-        """The library's name for what the layer before ``end`` gives. It counts the slice's layers from 0."""
+        """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
         block = self._blocks.start + end - self.layers.start - 1
         return f"l_out-{block}" if block >= 0 else self._rules.embedding
 
@@ -131,14 +130,14 @@ class Segment:
             self._lengths[sequence] = tokens
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """A sequence loses its tokens from ``start`` on; their cells stay occupied."""
+        """Drop a sequence's tokens from ``start`` on. Their cells stay occupied."""
         if self._lengths.get(sequence, 0) > start:
             self._context.share(sequence, GONE, start)
             self._context.forget(sequence, start)
             self._lengths[sequence] = start
 
     def release(self, sequence: int) -> None:
-        """A sequence has ended; another may have its number."""
+        """End a sequence so that its number can be reused."""
         self.forget(sequence)
         self._lengths.pop(sequence, None)
 
@@ -153,10 +152,10 @@ class Segment:
         )
 
     def _make_room(self, rows: int) -> None:
-        """Lay all sessions anew, without what was forgotten, in a larger pool if this one would soon be full again."""
+        """Compact (defragment) the pool, and enlarge it if it would soon be full again."""
         context, cells = self._context, self._context.cells
         context.forget(GONE)
-        needed = sum(self._lengths.values()) + rows  # shared beginnings count twice, which does no harm
+        needed = sum(self._lengths.values()) + rows  # shared prefixes count twice, which is harmless
         while needed * FREE > cells * (FREE - 1) and cells < self._settings.most_cells:
             cells = min(2 * cells, self._settings.most_cells)
         data = context.save()
@@ -170,8 +169,8 @@ class Segment:
 
 
 class Segments:
-    """The segments between ``edges``, in order. Where sessions turn out to begin within one, because another node has taken its
-    range since, it is cut in two."""
+    """The segments between ``edges``, in order. A segment is split when another node's new range makes sessions start inside
+    it."""
 
     def __init__(
         self, folder: Path, edges: Sequence[int], settings: SegmentSettings, progress: Callable[[float], None]

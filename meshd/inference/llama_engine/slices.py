@@ -1,12 +1,10 @@
 """Writes a range of a stored GGUF model as a GGUF of its own, which llama.cpp loads as a small model.
 
-A model lies in the store as tensors with their original bytes (`models/gguf/keep.py`). llama.cpp wants one file, in which
-layers are counted from 0, so that file is written beside them when a range is first loaded, and mapped from then on. Token
-ids never reach the library: rows go in. So every slice but the last has a stand-in vocabulary, whose table and head are holes
-in the file and take no room on the disk.
+The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs one file with layers numbered from 0.
+This slice is written when a range is first loaded and memory-mapped from then on. The library receives rows, never token ids.
+Every slice but the last therefore has a dummy vocabulary, whose table and head are holes in a sparse file.
 
-A slice that another process uses is locked; `make_room` removes those that none uses any more. Errors: ModelRefused;
-StoreFull and StateError from the disk.
+A slice in use is locked; `make_room` removes unused ones. Errors: ModelRefused; StoreFull and StateError from the disk.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 
 Widen = Callable[[bytes, gguf.GGMLQuantizationType], Any]
-"""Gives the values of blocks as a float32 array."""
+"""Dequantises blocks to a float32 array."""
 
 STAND_IN_TOKENS: Final = 32
 _ALIGNMENT: Final = 32
@@ -86,9 +84,8 @@ class Part:
 
 
 def make_room(folder: Path, edges: Sequence[int]) -> None:
-    """Before the slices between ``edges`` are opened: remove those of other ranges that no process uses. Where the disk cannot
-    hold the new ones beside the whole model, keep only these layers of a model from the hub, as others can come again. Raises
-    StoreFull."""
+    """Free disk space for the slices between ``edges`` by removing unused slices of other ranges. If space is still short, drop
+    the other layers of a hub model, since they can be fetched again. Raises StoreFull."""
     parts = [LayerRange(start, end) for start, end in pairwise(edges)]
     with disk_errors(folder):
         remove_unused(folder, [_path(folder, part) for part in parts])
@@ -113,8 +110,7 @@ def _path(folder: Path, layers: LayerRange) -> Path:
 def open_slice(
     folder: Path, layers: LayerRange, progress: Callable[[float], None] = lambda _part: None
 ) -> tuple[Path, BinaryIO]:
-    """The file with ``layers``, and a lock on it: keep that open as long as the file is
-    used."""
+    """The slice file for ``layers`` and its lock. Keep the lock open while the file is in use."""
     path = _path(folder, layers)
     with disk_errors(folder):
         while True:
@@ -122,7 +118,7 @@ def open_slice(
                 with draft_in(folder) as draft:
                     write_slice(folder, layers, draft, progress=progress)
                     os.utime(draft, (_WRITTEN, _WRITTEN))
-                    flush(draft)  # a power cut must not leave half of it under its name
+                    flush(draft)  # a power cut must not leave a partial slice
                     draft.replace(path)
             with contextlib.suppress(FileNotFoundError):  # another process has just removed it
                 file = path.open("rb")
@@ -142,7 +138,7 @@ def _is_as_written(path: Path) -> bool:
 
 @contextlib.contextmanager
 def draft_in(folder: Path) -> Iterator[Path]:
-    """A file to write a slice into. It is named and locked as one, so `remove_unused` takes what a killed process left."""
+    """A temporary file, named and locked like a slice so that `remove_unused` cleans up after a killed process."""
     path = folder / f"{_PREFIX}{secrets.token_hex(8)}.gguf"
     with path.open("xb+") as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
@@ -169,11 +165,11 @@ def write_slice(
     widen: Widen | None = None,
     progress: Callable[[float], None] = lambda _part: None,
 ) -> None:
-    """Write the file; with ``widen`` all matrices as float32, which takes up to eight times the room. ``progress`` hears 0..1."""
+    """Write the slice. ``widen`` stores all matrices as float32, up to eight times the size. ``progress`` receives 0..1."""
     model = open_folder(folder)
     facts = facts_of(model.config)
     if facts is None:
-        raise ModelRefused(f"{folder.name} is no GGUF model")
+        raise ModelRefused(f"{folder.name} is not a GGUF model")
     layout = layout_of(facts.values, layers)
     held = {tensor.name: _stored(facts, folder, tensor) for tensor in model.tensors_of(layers)}
     ends = _head(held) if layers.end == layer_count(facts.values) else _stand_in_head(facts)
@@ -187,7 +183,7 @@ def write_slice(
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
-    """``key -> (type, value)``; of an array the type of its elements."""
+    """``key -> (type, value)``. An array has its element type."""
     changed = part_metadata(facts.values, layout)
     found = dict(facts.metadata)
     for key, value in changed.items():
@@ -206,8 +202,8 @@ def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> d
 
 
 def _head(held: Mapping[str, Part]) -> list[Part]:
-    """The model's end. The library wants a token table beside a head of its own, and reads all of a file that it maps: so that
-    is a hole, in the type with the fewest bytes. (The first stage looks its rows up by itself.)"""
+    """The output tensors. The library requires a token table even with an untied head, and reads every mapped byte. That table is
+    therefore a hole of the smallest type. (The first stage does its own embedding lookup.)"""
     if "output.weight" not in held:
         return [held["token_embd.weight"], held["output_norm.weight"]]
     head = held["output.weight"]
@@ -224,7 +220,7 @@ def _stand_in_head(facts: GgufFacts) -> Iterator[Part]:
 
 
 def _blocks(facts: GgufFacts, folder: Path, held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
-    """Stand-ins have their shapes from the manifest: their models' tensors may be on other devices."""
+    """The blocks' tensors. Stand-ins take their shapes from the manifest, since the originals may be on other devices."""
     records = read_manifest(folder).tensors
     for index, layer in enumerate(layout.blocks):
         for name, record in records.items():

@@ -1,15 +1,14 @@
 """Sessions and steps over layers of a GGUF model: implements `worker.stage.Stage`.
 
-The library chooses a kernel by how many rows come together, and kernels round differently. So a row's kernel follows from its
-position alone: a prompt is read in blocks of `PASS_ROWS` positions, counted from its beginning, and each block (the last may be
-shorter) is a pass of its own. Rows of answers are computed with whatever else waits, but so few at once that all take the
-kernels of a single row. Thus a row's result depends on its session's tokens and ``prompt_len`` only, not on company or on
-whether it is a replay, as long as steps begin and end where blocks do; see also `segment.py`.
+Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
+row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start (the last may be shorter).
+Decode rows are batched, but in batches small enough for the single-row kernels. If steps align with blocks, a row's result
+depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `segment.py`.
 
-A slice cannot run a part of itself. Routes do ask for parts: a node with 0..30 may replace one with 15..30. So the layers are
-held as segments that are cut where other nodes' ranges begin and end, and run one after the other.
+A slice cannot run partially, but routes need that: a node with 0..30 may replace one with 15..30. The layers are therefore held
+as segments, cut at the boundaries of other nodes' ranges and run in sequence.
 
-One thread. Rows are float32.
+Single-threaded. Rows are float32.
 """
 
 from __future__ import annotations
@@ -49,10 +48,10 @@ _SESSIONS: Final = 60  # one more costs a row of logits
 _RECURRENT_SESSIONS: Final = (8, 16)  # the library allocates their states at the start; a probe takes five
 _SPARE_SEQUENCES: Final = 4  # `GONE`, stateless calls, and a copy that is made before its source goes
 _VALUE_BYTES: Final = {F16: 2, F32: 4}
-_TIMED_LAYERS: Final = 2  # computing all of them would take half of the time that a start takes
+_TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _ANSWER_ROWS: Final = (16, 7, 3, 1)
-"""How many rows of answers are computed together: the first of these with which a row's bits are the same in any company. The
-library changes its kernel at 8 rows for K- and I-quants, and at 4 for some repacked ones."""
+"""Candidate decode batch sizes; the first batch-invariant one is used. The library switches kernels at 8 rows for K- and
+I-quants, and at 4 for some repacked types."""
 _REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")
 """Types that x86 computes fast only if their weights are repacked; ARM needs that for most."""
 _RECORDING_BYTES: Final = 64 * MB
@@ -74,7 +73,7 @@ class LlamaState:
             self.cut_back(n)
 
     def cut_back(self, n: int) -> None:
-        """Forget positions from ``n`` on, also those of a step that broke off. A recurrent state is forgotten whole."""
+        """Drop positions from ``n`` on, including those of a failed step. A recurrent state is dropped entirely."""
         if self.sequence is not None:
             self.have = n if self._stage.packs else 0
             self._stage.forget(self.sequence, self.have)
@@ -140,7 +139,7 @@ class LlamaStage:
         stored = open_folder(folder)
         facts = facts_of(stored.config)
         if facts is None:
-            raise ModelRefused(f"{folder.name} is no GGUF model")
+            raise ModelRefused(f"{folder.name} is not a GGUF model")
         metadata, rules = facts.values, architecture_of(facts.values)
         self.packs = self.runs_ahead = not rules.recurrent
         self.layers, self.num_layers, self.dtype = layers, layer_count(metadata), facts.dtype
@@ -174,7 +173,7 @@ class LlamaStage:
         self._free = list(range(GONE + 1, settings.sequences))
         self._released: deque[int] = deque()  # by sessions that are gone; see `_tidy`
         self.layer_ms_1 = self.layer_ms_64 = 0.0
-        self.deterministic = exact and not gpu  # a GPU's kernels follow the size of the pool, too
+        self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
         tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in facts.types.values())
         self._precise = precise
         self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
@@ -222,7 +221,7 @@ class LlamaStage:
         return [parts[0] if len(parts) == 1 else np.concatenate([nothing, *parts]) for parts in found.values()]
 
     def _passes(self, items: Sequence[Item]) -> Iterator[list[Item]]:
-        """What is computed together: every block of a prompt by itself, rows of answers in equal parts of few."""
+        """Split items into passes: one per prompt block, and small equal batches of decode rows."""
         answers = []
         for item in items:
             prompt, answer = (None, item) if self._precise else item.split()  # a recording repeats no row
@@ -233,7 +232,7 @@ class LlamaStage:
             if answer is not None and answer.n:
                 answers.append(answer)
         if not self.packs:
-            # With recurrent layers the library would split and reorder sessions that bring unequally many rows.
+            # With recurrent layers the library would split and reorder sessions with different row counts.
             for answer in answers:
                 if answer.n > 1:
                     yield from self._few_at_once([answer])
@@ -286,7 +285,7 @@ class LlamaStage:
         )
 
     def close(self) -> None:
-        """Give the memory back; nothing can be computed any more."""
+        """Free the memory. The stage is unusable afterwards."""
         for segment in self._segments:
             segment.close()
 
@@ -307,7 +306,7 @@ class LlamaStage:
     # --- sessions -----------------------------------------------------------------------------------------------------
 
     def forget(self, sequence: int, start: int) -> None:
-        """A session loses its tokens from ``start`` on."""
+        """Drop a session's tokens from ``start`` on."""
         for segment in self._segments:
             segment.forget(sequence, start)
 
@@ -319,7 +318,7 @@ class LlamaStage:
                 segment.share(source.sequence, sequence, tokens)
 
     def _sequence(self, state: LlamaState) -> int:
-        """The session's number in the library, given with its first rows."""
+        """The session's sequence number, assigned with its first rows."""
         if state.sequence is None:
             self._tidy()
             if not self._free:
@@ -329,25 +328,27 @@ class LlamaStage:
         return state.sequence
 
     def _tidy(self) -> None:
-        """Take back the numbers of sessions that are gone."""
+        """Reclaim the sequence numbers of ended sessions."""
         while self._released:
             gone = self._released.popleft()
             for segment in self._segments:
                 segment.release(gone)
             self._free.append(gone)
 
-    # --- what the machine does ----------------------------------------------------------------------------------------
+    # --- calibration --------------------------------------------------------------------------------------------------
 
     def measure(self) -> list[str]:
-        """The self-check at the start: sets the speed, and how many rows of answers are computed together. Returns warnings."""
+        """Start-up self-check: measures the speed and sets the decode batch size. Returns warnings."""
         rows = np.random.default_rng(1).standard_normal((PASS_ROWS + 3, self.hidden_size), dtype=np.float32)
         self._measure_speed(rows)
         if model := self._segments.first.gpu_model:
-            self._measure_speed(rows)  # the first time it compiled its kernels
+            self._measure_speed(rows)  # the first run compiled the kernels
             return [f"on a GPU ({model}) the last bits of a row depend on its company: a recovery may change tokens"]
         if self.deterministic:
             self._limit_company(rows, logits=False)
-            if self.layers.end == self.num_layers:  # apart: the head rounds its input, which hides what the layers do
+            if (
+                self.layers.end == self.num_layers
+            ):  # separately: the head rounds its input, hiding differences in the layers
                 self._limit_company(rows, logits=True)
         slow = ["llama.cpp rounds otherwise for several rows: answers are computed one row at a time"]
         return (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())
@@ -367,7 +368,7 @@ class LlamaStage:
         self.layer_ms_1 = sorted(layer_ms(1) for _ in range(3))[1]
 
     def _limit_company(self, rows: Array, *, logits: bool) -> None:
-        """Take fewer rows at once until they equal those computed alone. In all layers, because their types differ."""
+        """Shrink the batch until rows equal those computed alone. Tests all layers, because their types differ."""
 
         def answer(state: LlamaState, n: int) -> Array:
             return self.step(self.layers, [Item(state, state.have, n, n, 0, rows[state.have :][:n])], logits=logits)[0]
@@ -381,13 +382,13 @@ class LlamaStage:
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
-    """The model from layer ``start`` on in float32, layer by layer: a stage begins quickly, and one file of widened weights
-    is on the disk."""
+    """Yield one float32 stage per layer from ``start`` on. Stages start quickly, and only one widened file is on disk at a
+    time."""
     return _single_layers(folder, range(start, spec.num_layers), precise=True)
 
 
 def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
-    """The model layer by layer, as a processor serves it."""
+    """Yield one quantised stage per layer, as served on a CPU."""
     return _single_layers(folder, range(spec.num_layers), precise=False)
 
 
@@ -402,7 +403,7 @@ def _single_layers(folder: Path, layers: range, *, precise: bool) -> Iterator[Ll
 
 
 class TokenTable:
-    """Rows of the model's token table, as they enter layer 0."""
+    """Embedding lookup: the input rows of layer 0."""
 
     def __init__(self, stored: ModelFolder, facts: GgufFacts, rules: Architecture) -> None:
         table = stored.checkpoint.tensors["token_embd.weight"]

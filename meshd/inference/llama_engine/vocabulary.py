@@ -16,8 +16,8 @@ from meshd.inference.llama_engine.slices import write_gguf
 
 
 class LibraryTokenizer:
-    """Has those methods of `tokenizers.Tokenizer` that `TextModel` calls. Text is read apart on both sides of ``splitter``.
-    Raises ModelRefused for a vocabulary that the library does not know either."""
+    """The subset of `tokenizers.Tokenizer` that `TextModel` calls. Text on each side of ``splitter`` is tokenized separately.
+    Raises ModelRefused if the library does not support the vocabulary either."""
 
     def __init__(self, keys: Mapping[str, Any], splitter: str) -> None:
         with tempfile.TemporaryDirectory() as folder:
