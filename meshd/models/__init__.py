@@ -1,1 +1,1 @@
-"""Model store: what a model is made of, its identity, where it lies on disk, and how it gets there."""
+"""The model store: model contents, identity, disk layout and downloads."""

@@ -1,10 +1,9 @@
-"""Reads what safetensors files say of themselves: names, dtypes, shapes and places of tensors, never the tensors.
+"""safetensors checkpoints: reading headers and indexes, writing files, and checking that weights are finite.
 
-Owns the format (8 bytes of length, JSON, data) and the index of a checkpoint in several files. Standard library only: the
-daemon uses it. Everything is checked before it is believed, as strictly as the official reader: sizes agree with shapes, no
-overlap, no hole, the file ends where the data ends. A file that an index names and that is not there, or is damaged, is no
-error here; it is one for whoever needs its tensors (`Checkpoint.need`), because a node may hold only its own part of a model,
-and one lost file must not keep it from its other layers, nor from fetching that file again.
+A file is an 8-byte length, JSON, then data. The daemon reads headers, so that needs only the standard library. Validation is as
+strict as the official reader's: sizes match shapes, with no overlap, hole or trailing bytes. A missing or damaged file in an
+index is an error only once its tensors are needed (`Checkpoint.need`). A node may hold only part of a model, and one lost file
+must not stop it from serving other layers or fetching that file again.
 
 Offsets and sizes are bytes, offsets from the start of the file. Errors: ModelRefused naming file and tensor.
 """
@@ -44,13 +43,13 @@ FILES_CAP: Final = 4096
 _SHARD: Final = re.compile(r"(.+?)[-_.]([0-9]+)[-_]of[-_]([0-9]+)\.safetensors\Z")
 _NO_WEIGHTS: Final = ("qspec.safetensors", "adapter_model.safetensors")
 _INSIDE_LAYER: Final = re.compile(r"\.([0-9]{1,6})\.")
-_ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the file cannot be read; no other error says anything of its bytes
+_ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}\Z")
 
 
 @dataclass(frozen=True, slots=True)
 class TensorInfo:
-    """A tensor and where its bytes lie: ``[start, end)`` of ``file``, a plain name inside the model's folder."""
+    """A tensor and its byte range ``[start, end)`` in ``file``, a plain name inside the model's folder."""
 
     name: str
     file: str
@@ -66,8 +65,8 @@ class TensorInfo:
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """All headers of a folder. ``absent`` maps each tensor of a file that is not there, or is damaged, to that file's name;
-    ``damaged`` maps the latter to what is wrong with them."""
+    """All headers of a folder. ``absent`` maps each tensor of a missing or damaged file to the file's name. ``damaged`` maps each
+    damaged file to the reason."""
 
     folder: Path
     tensors: Mapping[str, TensorInfo]
@@ -80,7 +79,7 @@ class Checkpoint:
         return sorted({*self.tensors, *self.absent})
 
     def refuse_damaged(self) -> None:
-        """For whoever takes all that is there: a damaged file is not one that was left out."""
+        """Raise if a file is damaged, for callers that would otherwise treat it as omitted."""
         for reason in self.damaged.values():
             raise ModelRefused(reason)
 
@@ -140,9 +139,9 @@ def _read_unindexed(folder: Path) -> Checkpoint:
 
 
 def unindexed_files(names: Iterable[str], where: str) -> list[str]:
-    """Of all files in a folder or repository those that are its checkpoint, where neither ``model.safetensors`` nor an index
-    says it: one file of any name (``model.fp16.safetensors``), or all parts of one. ModelRefused, naming ``where``, if there is
-    none, a part is missing, or there are several to choose from."""
+    """The checkpoint files of a folder or repository without ``model.safetensors`` or an index: one file of any name
+    (``model.fp16.safetensors``), or all its parts. Raises ModelRefused naming ``where`` if there is no checkpoint, a part is
+    missing, or there are several."""
     sets: dict[tuple[str, int], list[str]] = {}
     for name in sorted(names):
         if name.endswith(".safetensors") and is_plain_file_name(name) and name not in _NO_WEIGHTS:
@@ -152,7 +151,7 @@ def unindexed_files(names: Iterable[str], where: str) -> list[str]:
         raise ModelRefused(
             f"{where} has neither {SINGLE_FILE} nor {INDEX_FILE}: only safetensors checkpoints are loaded"
         )
-    if len(sets) > 1:  # beside a checkpoint for transformers, "consolidated" is the same one in its makers' own format
+    if len(sets) > 1:  # "consolidated" duplicates the transformers checkpoint in the vendor's format
         sets = {key: files for key, files in sets.items() if not key[0].startswith("consolidated")}
     if len(sets) != 1:
         shown = ", ".join(files[0] for files in sets.values())
@@ -292,19 +291,17 @@ def _summary(names: list[str]) -> str:
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
-# Writes a safetensors file: one tensor at a time, the same bytes on every device.
-#
-# Owns the layout of files that meshd itself makes. The official writer wants every tensor in memory, knows no bfloat16 without
-# torch, and orders its header as it likes; a model's identity hangs on these bytes, so here the order is the caller's and the
-# data starts on a 64-byte boundary (an mmap of it is then aligned for every vector unit). Invariant: bytes depend on the
-# arguments only. Errors: ModelRefused when a tensor delivers other bytes than it declared.
+# The official writer needs every tensor in memory, needs torch for bfloat16, and chooses its own header order. A model's identity
+# depends on these bytes, so this writer streams tensors in the caller's order. Data starts on a 64-byte boundary, which aligns an
+# mmap for every vector unit. Invariant: the output depends only on the arguments. Errors: ModelRefused if a tensor's bytes do not
+# match its declaration.
 
 ALIGNMENT_BYTES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class TensorPlan:
-    """A tensor to write: what the header says of it, and where its little-endian bytes come from, in pieces, when its turn is."""
+    """A tensor to write: its header entry and a lazy source of its little-endian bytes, in chunks."""
 
     name: str
     dtype: str  # as safetensors spells it: BF16, F32, ...
@@ -330,7 +327,7 @@ def encode_header(
 def write_safetensors(
     path: Path, tensors: Iterable[TensorPlan], written: Callable[[int], None] | None = None
 ) -> dict[str, str]:
-    """Write ``tensors`` in their order; the SHA-256 of each by its name. ``written`` hears the bytes of data done so far."""
+    """Write ``tensors`` in order and return each one's SHA-256 by name. ``written`` receives the data bytes done so far."""
     plans = list(tensors)
     header = encode_header((plan.name, plan.dtype, plan.shape, plan.size_bytes) for plan in plans)
     done, hashes = 0, {}
@@ -352,7 +349,7 @@ def write_safetensors(
 
 
 def write_index(folder: Path, places: Mapping[str, str]) -> None:
-    """Say in which file each tensor lies: ``places`` maps its name to the file's."""
+    """Write the index. ``places`` maps tensor names to file names."""
     (folder / INDEX_FILE).write_text(json.dumps({"weight_map": places}, indent=1, sort_keys=True))
 
 
@@ -363,10 +360,8 @@ def _write(file: RawIOBase, data: bytes) -> None:
 
 
 # --- finite weights ---------------------------------------------------------------------------------------------------
-# Refuses weights that are not finite, when a model is stored.
-#
-# One NaN in a weight turns every answer through its layer into noise; a checkpoint that was cut off while it was written, or
-# saved after a diverged run, has them. Uses numpy, so only pulls import it. Errors: ModelRefused naming file and tensor.
+# One NaN in a weight turns every answer through its layer into noise. Interrupted writes and diverged training runs produce them.
+# The check needs numpy, so only pulls run it.
 
 _CHUNK_BYTES: Final = 4 << 20
 _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
@@ -379,7 +374,7 @@ _EXPONENTS: Final[Mapping[str, tuple[str, int]]] = {
 
 
 def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: Callable[[int], None]) -> None:
-    """Read ``tensors`` once. ``read_bytes`` hears the size of each when it is done."""
+    """Raise ModelRefused on NaN or infinity. Reads each tensor once, then passes its size to ``read_bytes``."""
     import numpy as np  # noqa: PLC0415  not for the daemon
 
     for tensor in tensors:

@@ -1,8 +1,7 @@
-"""Makes the manifest of a model folder, and checks a shard against it.
+"""Tensor hashing: a SHA-256 cache, building a folder's manifest, and verifying a shard against it.
 
-Owns the walk over tensors; identity itself is `meshd.models.manifest`, hashing `meshd.models.digest`. A node checks the
-tensors of its own layers only: it may hold no others. Blocking (it reads the weights unless the cache knows them): call it in
-a thread. Errors: ModelRefused naming file and tensor.
+`meshd.models.manifest` defines the model's identity. A node verifies only its own layers, since it may hold no others. Blocks
+while reading uncached weights, so call it in a thread. Errors: ModelRefused naming file and tensor.
 """
 
 from __future__ import annotations
@@ -33,11 +32,9 @@ from meshd.models.spec import open_folder, read_spec
 from meshd.vocabulary import LayerRange
 
 # --- hashes of tensors ------------------------------------------------------------------------------------------------
-# SHA-256 of tensors in files, remembered as long as the file is the same one.
-#
-# Owns the cache file. A file is known by device, inode, size and modification time in nanoseconds; stored models are never
-# rewritten in place, so an unchanged identity means unchanged bytes. Hashing blocks (about 1 GB/s): call it in a thread. A
-# cache that cannot be read or written costs time and nothing else. Errors: OSError from reading the model's own file.
+# The cache key is a file's device, inode, size and mtime in nanoseconds. That is safe because stored models are never rewritten
+# in place. Hashing runs at about 1 GB/s. An unreadable or unwritable cache only costs time; an unreadable model file raises
+# OSError.
 
 _CHUNK_BYTES: Final = 1 << 20
 _FILES_CAP: Final = 512
@@ -54,7 +51,7 @@ class TensorHashes:
     def of(
         self, folder: Path, tensors: Iterable[TensorInfo], read_bytes: Callable[[int], None] | None = None
     ) -> dict[str, str]:
-        """``name -> sha256`` of ``tensors``. ``read_bytes`` hears the size of each tensor when it is done."""
+        """``name -> sha256`` of ``tensors``. ``read_bytes`` receives the size of each finished tensor."""
         by_file: dict[str, list[TensorInfo]] = {}
         for tensor in tensors:
             by_file.setdefault(tensor.file, []).append(tensor)
@@ -77,7 +74,7 @@ class TensorHashes:
         return found
 
     def remember(self, folder: Path, hashes: Mapping[str, str]) -> None:
-        """The SHA-256 of each tensor of a folder that was hashed while it was written."""
+        """Cache the tensor hashes computed while a folder was written."""
         news: dict[str, dict[str, str]] = {}
         for path in folder.glob("*.safetensors"):
             with path.open("rb") as file:
@@ -162,7 +159,7 @@ def make_manifest(
 def verify_shard(
     path: Path, layers: LayerRange, hashes: TensorHashes, progress: Progress | None = None
 ) -> tuple[TensorInfo, ...]:
-    """Check config, tokenizer and every tensor that serving ``layers`` needs against the manifest; their headers."""
+    """Verify config, tokenizer and the tensors of ``layers`` against the manifest. Returns the tensors' headers."""
     manifest = read_manifest(path)
     folder = open_folder(path)
     if config_sha256(folder.config) != manifest.config_sha256:

@@ -1,7 +1,7 @@
-"""What a disk's refusals mean to us, and how bytes are made to survive a power cut.
+"""File helpers for the store: disk errors, fsync, file locks and the progress callback.
 
-An OSError that nobody expects ends the whole node, and memory cards fail every day: whoever touches the store's disk turns
-them into errors of ours here, and only the load or the fetch that met them fails.
+Memory cards fail often, and an unhandled OSError stops the whole node. Store code converts it to a meshd error, so only the
+affected load or fetch fails.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from meshd.errors import StateError, StoreFull
 
 @contextlib.contextmanager
 def disk_errors(root: Path) -> Iterator[None]:
-    """Turn a full disk into StoreFull and any other refusal of the disk into StateError."""
+    """Convert a full disk to StoreFull and any other disk error to StateError."""
     try:
         yield
     except OSError as error:
@@ -36,8 +36,8 @@ def disk_errors(root: Path) -> Iterator[None]:
 
 
 def flush(path: Path) -> None:
-    """Bring a file's bytes, or a folder's names, to the disk. A file is flushed before its rename and the folder after it:
-    else a power cut leaves an empty file under the new name."""
+    """fsync a file or folder. Flush a file before its rename and the folder after it, or a power cut can leave an empty file
+    under the new name."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -46,23 +46,21 @@ def flush(path: Path) -> None:
 
 
 # --- locks ------------------------------------------------------------------------------------------------------------
-# An advisory lock on a file, between processes and threads of one device.
-#
-# Owns nothing but the descriptor: the kernel frees the lock when its holder dies, so there are no stale locks. Errors:
-# StateError when it is not had in time or its file cannot be made.
+# The kernel releases a lock when its holder dies, so locks never go stale. Errors: StateError on timeout, or if the lock file
+# cannot be created.
 
 _RETRY_S: Final = 0.1
 
 
 class FileLock:
-    """A lock named by a path. The file stays; only its lock matters."""
+    """An advisory file lock between the processes and threads of one device. The file is left in place."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @contextlib.contextmanager
     def held(self, timeout_s: float, waiting: Callable[[], None] | None = None) -> Iterator[None]:
-        """Hold the lock; ``waiting`` is told once if somebody else has it. StateError after ``timeout_s``."""
+        """Hold the lock. Calls ``waiting`` once if it is taken. Raises StateError after ``timeout_s``."""
         with disk_errors(self.path.parent):
             descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -102,6 +100,6 @@ else:
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------
-# How long work on a model tells how far it is: ``progress(stage, done_bytes, total_bytes)``; a total of 0 is not known.
+# Progress callback: ``progress(stage, done_bytes, total_bytes)``. A total of 0 means unknown.
 
 Progress = Callable[[str, int, int], None]

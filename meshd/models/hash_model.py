@@ -1,8 +1,7 @@
 """The rehearsal model ``hash:L``: a model without weights whose identity is (L, seed).
 
-Owns the reading of ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S]``. What it costs (``layer_mb``, ``step_ms``) is a node's
-own business and no part of the identity: nodes of different sizes rehearse together. Pure. Errors: UsageError naming the
-option.
+Parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S]``. The costs (``layer_mb``, ``step_ms``) are per node and not part of
+the identity, so nodes of different sizes can rehearse together. Pure. Errors: UsageError naming the option.
 """
 
 from __future__ import annotations

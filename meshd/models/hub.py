@@ -1,9 +1,8 @@
-"""Fetches a model's files from the Hugging Face hub, or from a mirror of it, and goes on after a break.
+"""Resumable downloads from the Hugging Face hub or a mirror.
 
-Owns which files are wanted (safetensors, JSON and the tokenizer; never pickles, never code) and the partial files. The hub's
-protocol is ``huggingface_hub``'s, imported here and only when called. Its own download throws a broken file away when the process
-ends; here what came stays in the partial folder under a name made of the file's etag, and the next call asks for the rest. The
-commit of the first answer is kept for all files, so a push in between cannot mix two models.
+Fetches safetensors, JSON and the tokenizer, never pickles or code. The protocol comes from ``huggingface_hub``, imported lazily.
+Its own downloader discards partial files on exit. Here they stay in the partial folder, keyed by etag, and the next call requests
+the rest. The first response pins the commit, so a concurrent push cannot mix two models.
 
 Errors: ModelNotFound, ModelRefused, LocalError when the hub cannot be reached, StoreFull.
 """
@@ -39,16 +38,16 @@ from meshd.models.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
 
 SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
-ATTEMPTS = 5  # in a row that brought nothing
+ATTEMPTS = 5  # consecutive, without progress
 PAUSE_S = 1.0
 TIMEOUT_S = 20.0  # without a byte
-WAITS: Final = 20  # in a row, for too many requests
+WAITS: Final = 20  # consecutive rate-limit waits
 LONGEST_WAIT_S: Final = 900.0  # the hub counts requests in windows of five minutes
-_BESIDE_GGUF: Final = re.compile(r"mmproj|imatrix", re.IGNORECASE)  # what belongs to such a model
+_BESIDE_GGUF: Final = re.compile(r"mmproj|imatrix", re.IGNORECASE)  # auxiliary files, not models
 _NO_REASON: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
-_FOR_NOW: Final = (408, 425, 429)  # refusals that another try may not meet
+_FOR_NOW: Final = (408, 425, 429)  # retryable statuses
 
 T = TypeVar("T")
 
@@ -71,8 +70,7 @@ class RemoteFile:
 
 
 class HubRepository:
-    """One repository at one commit, fetched into ``partial``. ``revision``: a branch, a tag or a commit. ``warn`` hears why
-    nothing comes for a while."""
+    """One repository at one commit, fetched into ``partial``. ``revision``: a branch, tag or commit. ``warn`` reports delays."""
 
     def __init__(
         self,
@@ -101,7 +99,7 @@ class HubRepository:
         return [name for name in self.names() if is_gguf_model(name)]
 
     def has_checkpoint(self) -> bool:
-        """True unless GGUF files are all that it has of a model."""
+        """True unless the repository has the model only as GGUF."""
         if self.describe("config.json") is not None:
             named = any(map(self.describe, (SINGLE_FILE, INDEX_FILE)))
             if named or any(name.endswith(".safetensors") for name in self.names()):
@@ -109,7 +107,7 @@ class HubRepository:
         return not self.gguf_files()
 
     def fetch_small(self) -> list[Path]:
-        """Config, tokenizer, and the index of a checkpoint in parts: all that a refusal can be founded on before gigabytes."""
+        """Fetch config, tokenizer and index, so that a model can be refused before gigabytes are downloaded."""
         config = self.describe("config.json")
         if config is None:
             raise ModelRefused(without_config(self.names(), self.repository, f"'meshd pull {self.repository}'"))
@@ -123,7 +121,7 @@ class HubRepository:
         return [*paths, *(self._fetch(remote, None) for remote in found if remote is not None)]
 
     def reopen(self, remote: RemoteFile) -> Path:
-        """A fetched file under the name of one that is not whole: its end may be cut off, and then comes again."""
+        """Rename a fetched file back to its partial name, so it can be truncated and resumed later."""
         return self._whole(remote).replace(self._part(remote))
 
     def weights(self) -> list[RemoteFile]:
@@ -141,11 +139,11 @@ class HubRepository:
         return [self.require(name) for name in names]
 
     def lacking_bytes(self, files: Iterable[RemoteFile]) -> int:
-        """What `fetch` has yet to bring of ``files``."""
+        """Bytes of ``files`` still to download."""
         return sum(remote.size_bytes - self._held_bytes(remote) for remote in files)
 
     def fetch(self, weights: Sequence[RemoteFile], progress: Progress | None) -> list[Path]:
-        """Whole files, in their order."""
+        """Download whole files, in order."""
         total = sum(remote.size_bytes for remote in weights)
         done, paths = 0, []
         for remote in weights:
@@ -175,7 +173,7 @@ class HubRepository:
         return remote
 
     def describe(self, name: str) -> RemoteFile | None:
-        """What the hub says of a file; None when there is none of that name."""
+        """A file's metadata from the hub; None if it does not exist."""
         if name not in self._described:
             self._described[name] = self._describe(name)
         return self._described[name]
@@ -191,12 +189,12 @@ class HubRepository:
         if about is None:
             return None
         if about.size is None:
-            raise LocalError(f"{self.endpoint} does not say the size of {self.repository}/{name}")
+            raise LocalError(f"{self.endpoint} does not report the size of {self.repository}/{name}")
         self.commit = about.commit_hash or self.commit
         return RemoteFile(name, url, about.etag or f"{self.commit} {name}", about.size)
 
     def _ask(self, what: str, ask: Callable[[], T]) -> T | None:
-        """The answer to ``ask``, with the library's errors as ours; None when ``what`` is not there."""
+        """Call ``ask`` and convert the library's errors to meshd's. Returns None if ``what`` does not exist."""
         from huggingface_hub import errors  # noqa: PLC0415  see _describe
 
         try:
@@ -226,7 +224,7 @@ class HubRepository:
             raise LocalError(f"{self.endpoint} cannot be reached for {self.repository}: {_line(error)}") from error
 
     def _patiently(self, ask: Callable[[], T]) -> T:
-        """``ask``, again after each wait that the hub prescribes for too many requests."""
+        """Call ``ask``, retrying after each rate-limit wait that the hub requests."""
         for _ in range(WAITS):
             try:
                 return ask()
@@ -255,14 +253,14 @@ class HubRepository:
         return self.partial / _key(remote) / f"{remote.name}.part"
 
     def _fetch(self, remote: RemoteFile, report: _Total | None) -> Path:
-        """The file, whole and checked. What of it is here already is not asked for again."""
+        """Download and verify a file, resuming a partial one."""
         whole, part = self._whole(remote), self._part(remote)
         if whole.is_file():
             return whole
         whole.parent.mkdir(parents=True, exist_ok=True)
         if part.is_file() and part.stat().st_size > remote.size_bytes:
             part.unlink()
-        with part.open("ab", buffering=0) as file:  # unbuffered: a break costs what was in flight
+        with part.open("ab", buffering=0) as file:  # unbuffered: an interruption loses only bytes in flight
             for piece in self.stream(remote, file.tell(), remote.size_bytes):
                 file.write(piece)
                 if report is not None:
@@ -274,7 +272,7 @@ class HubRepository:
         return whole
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Bytes ``[start, end)`` of a file as they come. Breaks are retried as long as each try brings something."""
+        """Stream bytes ``[start, end)`` of a file. Retries as long as attempts make progress."""
         at, failures = start, 0
         while at < end:
             before = at
@@ -294,7 +292,7 @@ class HubRepository:
                 time.sleep(PAUSE_S)
 
     def _receive(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """One answer, as far as it comes."""
+        """Stream one response until it ends or fails."""
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
         headers = {**utils.build_hf_headers(), "Accept-Encoding": "identity"}
@@ -302,7 +300,7 @@ class HubRepository:
             headers["Range"] = f"bytes={start}-{end - 1 if end < remote.size_bytes else ''}"
         with contextlib.ExitStack() as stack:
             answer = self._patiently(lambda: self._open(remote.url, headers, stack))
-            skipped = 0 if answer.status_code == 206 else start  # a server that knows no ranges begins again
+            skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
             if skipped and end < remote.size_bytes:
                 raise LocalError(f"{self.endpoint} gives no parts of files: pull the whole model")
             at = start - skipped
@@ -319,8 +317,8 @@ class HubRepository:
                     return
 
     def _open(self, url: str, headers: Mapping[str, str], stack: contextlib.ExitStack) -> Any:
-        """The hub's own address each time: it redirects to a storage host with a signature that expires, and the client keeps the
-        token to itself there."""
+        """Open a request, always at the hub's URL: the signed redirect to the storage host expires. The client does not send the
+        token to that host."""
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
         session = utils.get_session()
@@ -365,8 +363,8 @@ def without_config(names: Iterable[str], where: str, gguf: str) -> str:
 
 
 def told_to_wait_s(error: BaseException) -> float | None:
-    """For how long a server that answered "too many requests" wants not to be asked; None for any other error. It says so in
-    ``Retry-After`` (seconds or a date), the hub also in ``RateLimit`` (``"api";r=0;t=55``)."""
+    """The wait that a rate-limit response (HTTP 429) requests; None for other errors. Reads ``Retry-After`` (seconds or a date)
+    and the hub's ``RateLimit`` (``"api";r=0;t=55``)."""
     answer = getattr(error, "response", None)
     if getattr(answer, "status_code", None) != 429:
         return None
@@ -398,7 +396,7 @@ def _sha256(path: Path) -> str:
 
 
 def _line(error: Exception) -> str:
-    """What went wrong, in a line. Of a refusal: its status, and the reason if the server gives one."""
+    """A one-line description of the error, with the HTTP status and the server's reason if present."""
     answer = getattr(error, "response", None)
     if answer is not None:
         reason = getattr(error, "server_message", None) or answer.headers.get("X-Error-Message", "")

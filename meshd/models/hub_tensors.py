@@ -1,9 +1,8 @@
-"""Single tensors of a repository on the hub, read by HTTP ranges: a device fetches its layers and nothing else.
+"""Fetches single tensors from the hub with HTTP range requests, so a device downloads only its layers.
 
-Owns where each tensor lies in the repository's files, which it learns from their headers alone. Tensors that lie together come in
-one request. For a GGUF, `open_hub_gguf` makes files of full length that hold the headers only (sparse: the rest takes no room),
-so that they are read like any local GGUF. Needs huggingface_hub, and the ``gguf`` package for GGUF files: only pulls import it.
-Errors: ModelNotFound, ModelRefused, LocalError.
+Tensors are located from file headers alone, and adjacent ones share a request. For a GGUF, `open_hub_gguf` creates full-length
+sparse files with the headers, which read like a local GGUF. Needs huggingface_hub, and ``gguf`` for GGUF files, so only pulls
+import it. Errors: ModelNotFound, ModelRefused, LocalError.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ _NEXT_BEST: Final = (
     *("UD-Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
 )
-_HEADER_BYTES: Final = (8 << 20, 64 << 20)  # asked for at first, and where a vocabulary is larger
-_GAP_BYTES: Final = 1 << 20  # reading so much in vain is quicker than another request
+_HEADER_BYTES: Final = (8 << 20, 64 << 20)  # first try, and retry for a large vocabulary
+_GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another request
 
 
-# --- which GGUF -------------------------------------------------------------------------------------------------------
+# --- choosing a GGUF --------------------------------------------------------------------------------------------------
 
 
 def gguf_models(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
@@ -69,7 +68,7 @@ def _as_tag(stem: str) -> str:
     return "".join(char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in stem)
 
 
-# --- where its tensors lie --------------------------------------------------------------------------------------------
+# --- locating tensors -------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +82,7 @@ class Place:
 
 
 def find_places(repository: HubRepository, tag: str, scratch: Path) -> dict[str, Place]:
-    """Where each tensor of a model lies, by the name that it has in the store. ``tag``: of a GGUF; "": the checkpoint."""
+    """Each tensor's location, by its name in the store. ``tag`` selects a GGUF, "" the checkpoint."""
     if tag:
         found = open_hub_gguf(repository, tag, scratch)
         tensors = stored_tensors(found.model)
@@ -112,7 +111,7 @@ class HubGguf:
     files: Mapping[Path, RemoteFile]
 
     def place(self, name: str, tensor: GgufTensor) -> Place:
-        """Where ``tensor`` of the model lies, under the name that it has in the store."""
+        """The location of ``tensor``, under its name in the store."""
         return Place(name, self.files[tensor.file], tensor.start, tensor.end)
 
 
@@ -145,16 +144,16 @@ def _open(repository: HubRepository, files: Mapping[Path, RemoteFile]) -> Gguf:
             model = open_gguf(next(iter(files)))
             if model.header_bytes <= held:
                 return model
-    return open_gguf(next(iter(files)))  # raises what is wrong with it
+    return open_gguf(next(iter(files)))  # raises the parse error
 
 
-# --- their bytes ------------------------------------------------------------------------------------------------------
+# --- downloading tensors ----------------------------------------------------------------------------------------------
 
 
 def fetch_layers(
     repository: HubRepository, shard: IncomingShard, layers: LayerRange, places: Mapping[str, Place], tell: Progress
 ) -> None:
-    """Bring what ``shard`` lacks of ``layers``. What came before a break stays there."""
+    """Download the tensors of ``layers`` that ``shard`` lacks. Progress survives an interruption."""
     shard.require_room(layers)
     have, wanted = {}, []
     for tensor in shard.wanted(layers):

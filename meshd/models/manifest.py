@@ -1,8 +1,7 @@
-"""What a stored model consists of, and the digest that two nodes compare before they work together.
+"""The manifest (``meshd-manifest.json``) of a stored model, and the digest that nodes compare before working together.
 
-Owns the manifest (``meshd-manifest.json`` in the model's folder) and the identity made of it. The digest is a hash over the
-canonical config, the tokenizer's files, and name, dtype, shape and SHA-256 of every tensor: how tensors are spread over files
-does not change it, one changed weight does. A dtype that is not the file's (``@int8``) is another identity. Pure.
+The digest hashes the canonical config, the tokenizer's files, and every tensor's name, dtype, shape and SHA-256. Moving tensors
+between files does not change it; changing one weight does. A dtype variant (``@int8``) has its own digest. Pure.
 
 Errors: ModelRefused for a manifest that cannot be read.
 """
@@ -132,7 +131,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """The manifest of a model folder. It is as much a file from elsewhere as the rest of the folder: checked."""
+    """Read and validate a folder's manifest, which is as untrusted as the rest of the folder."""
     return parse_manifest_untrusted(read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES))
 
 
@@ -178,7 +177,7 @@ def _spec(value: Mapping[str, Any]) -> ModelSpec:
     lists = {key: tuple(_natural(item) for item in value[key]) for key in ("layer_bytes", "eos_ids")}
     bos = value["bos_id"]
     if value["dtype"] not in TORCH and value["dtype"] not in GGUF:
-        raise ValueError(f"{value['dtype']!r} is no dtype")
+        raise ValueError(f"{value['dtype']!r} is not a dtype")
     if not isinstance(value["tied"], bool) or len(lists["layer_bytes"]) != value["num_layers"]:
         raise ValueError("spec disagrees with itself")
     return ModelSpec(

@@ -1,9 +1,8 @@
-"""Model names as people type them, and the known names that they mean.
+"""Resolves typed model names to known ones. Pure.
 
-A name is taken in any case, and a model also by its name on the hub: ``HuggingFaceTB/SmolLM2-135M-Instruct`` is the built-in
-``smollm2-135m``, and ``ORG/NAME`` is a folder that was stored as ``NAME``, or the other way round. A name that is known as it
-stands always means itself. ``@dtype`` belongs to the name. The hub's host may stand in front, and the address of a page or a file
-means its model. ``:QUANTISATION`` chooses among a model's GGUF files; without it, the usual one is meant. Pure.
+An exact match always wins. Names are case-insensitive, and hub names are aliases: ``HuggingFaceTB/SmolLM2-135M-Instruct`` is the
+built-in ``smollm2-135m``, and ``ORG/NAME`` and ``NAME`` match each other. ``@dtype`` is part of the name. The hub's host may be
+prefixed, and a page or file URL resolves to its model. ``:QUANTISATION`` selects a GGUF file instead of the default one.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from urllib.parse import parse_qs, unquote
 from meshd import user_text
 
 HUB_NAMES: Final[Mapping[str, str]] = {"smollm2-135m": "HuggingFaceTB/SmolLM2-135M-Instruct"}
-"""What a model that has a name of its own here is called on the hub."""
+"""Hub names of the models that have a short name here."""
 
 USUAL_QUANTISATION: Final = "Q4_K_M"
 
@@ -43,7 +42,7 @@ def without_host(given: str) -> str:
 
 
 def quantisation_in(text: str) -> str | None:
-    """The quantisation that a GGUF's file name or folder names, in capitals as llama.cpp has it; None for one that names none."""
+    """The quantisation in a GGUF's file or folder name, in upper case as in llama.cpp, or None."""
     found = _QUANTISATION.findall(text)
     return found[-1].upper().replace("UD_", "UD-") if found else None
 
@@ -71,7 +70,7 @@ def nearest_model(given: str, known: Iterable[str]) -> str:
 
 
 def _spellings(wanted: str) -> Iterator[str]:
-    """``wanted`` (lower case), and what it is where its tag is a file's name, or Ollama's word for the usual one."""
+    """``wanted`` (lower case), and its equivalents if the tag is a file name or Ollama's ``latest``."""
     yield wanted
     base, _, tag = wanted.partition(":")
     if tag == "latest":

@@ -1,11 +1,10 @@
-"""Brings a model into the store: from the built-in package, the hub, a folder of safetensors, or a GGUF.
+"""Pulls a model into the store from the built-in package, the hub, a safetensors folder or a GGUF.
 
-Owns the order of steps: lock, fetch, build in a folder of its own, manifest, check, qspec, one rename. Until that rename
-nothing of it can be found by name. Blocking; called by the command line and by the daemon's fetching child, never in the
-daemon's own process (it may import numpy and huggingface_hub). Recording the qspec needs an engine and is the caller's:
-``record`` gets the finished folder before it is installed.
+The steps: lock, fetch, build in a temporary folder, manifest, check, qspec, atomic rename. The model cannot be found by name
+before the rename. Blocking. Runs in the CLI or the daemon's fetch subprocess, never in the daemon, because it may import numpy
+and huggingface_hub. Recording the qspec needs an engine, so the caller's ``record`` does it before the folder is installed.
 
-Stages told to ``progress``: waiting, download, convert, copy, hash, check, qspec. Errors: ModelNotFound, ModelRefused,
+Stages passed to ``progress``: waiting, download, convert, copy, hash, check, qspec. Errors: ModelNotFound, ModelRefused,
 StoreFull, StateError, LocalError (network), UsageError.
 """
 
@@ -86,7 +85,7 @@ def recognise(text: str) -> Source:
     looks_local = text.startswith((".", "~")) or path.is_absolute() or (os.sep != "/" and os.sep in text)
     base, _, variant = text.partition("@")
     place, _, tag = base.partition(":")
-    if tag == "latest":  # Ollama's word for the usual one
+    if tag == "latest":  # Ollama's default tag
         base, tag = place, ""
     on_hub = is_model_name(base) and place.count("/") == 1
     if path.suffix.lower() == ".gguf" and not (on_hub and tag):
@@ -112,7 +111,7 @@ def recognise(text: str) -> Source:
 
 
 def _folder(path: Path) -> Source:
-    """A folder is called by its own name; one in the hub's cache (``models--ORG--NAME/snapshots/COMMIT``) as on the hub."""
+    """A folder's source, named after it. One in the hub cache (``models--ORG--NAME/snapshots/COMMIT``) gets its hub name."""
     if path.name.startswith(_CACHED) and (path / "snapshots").is_dir():
         main = path / "refs/main"
         commits = [entry.name for entry in (path / "snapshots").iterdir()]
@@ -143,10 +142,12 @@ def pull(
     quantised: bool = False,
     layers: LayerRange | None = None,
 ) -> StoredModel:
-    """Bring ``name`` into ``store`` and return it, verified. Pulling what is there already checks it and is quick. ``warn``
-    hears what the model will not be able to do, before its weights move. ``quantised``: a GGUF is kept as it is, for llama.cpp;
-    else it is converted, for torch. ``layers``: the only ones that are needed. Of a model whose manifest is in the store, as
-    neighbours give it, the hub is asked for no more than these."""
+    """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, which is quick.
+
+    ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
+    instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
+    downloaded from the hub.
+    """
     try:
         source = replace(recognise(name), endpoint=endpoint, quantised=quantised)
     except UsageError as error:
@@ -155,7 +156,7 @@ def pull(
         raise
     tell, warn = progress or (lambda *_: None), warn or (lambda _: None)
     with store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: tell("waiting", 0, 0)):
-        store.sweep()  # what crashed pulls left may be the room that this one lacks
+        store.sweep()  # leftovers of crashed pulls may occupy needed space
         held, source = (None, source) if source.local else _held(source, store)
         repository = _repository(source, store, warn) if source.kind == "hub" else None
         if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
@@ -168,7 +169,7 @@ def pull(
         if held is None:
             held = _whole(source, repository, store, record, tell=tell, warn=warn)
         elif record is not None and layers is None and not held.qspec.is_file():
-            # It came to a device without an engine.
+            # The model was pulled when the device had no engine.
             tell("qspec", 0, 0)
             with disk_errors(store.root):
                 record(held.path)
@@ -186,7 +187,7 @@ def _whole(
     tell: Progress,
     warn: Callable[[str], None],
 ) -> StoredModel:
-    """The model from its source, all of it."""
+    """Pull the whole model from its source."""
     with store.new_folder() as folder, disk_errors(store.root):
         _fill(source, repository, store, folder, tell=tell, warn=warn)
         if repository is not None:
@@ -204,7 +205,7 @@ def _completed(
     layers: LayerRange | None,
     tell: Progress,
 ) -> StoredModel | None:
-    """A stored model with what ``layers`` lacked; None for one that has to come anew."""
+    """Complete ``layers`` of a stored model. Returns None if it must be pulled again."""
     wanted = layers or held.spec.whole
     if held.manifest.missing_files:
         return None
@@ -228,7 +229,7 @@ def _repository(source: Source, store: ModelStore, warn: Callable[[str], None]) 
 
 
 def _with_tag(source: Source, repository: HubRepository, warn: Callable[[str], None]) -> Source:
-    """The source with the GGUF that is meant, by its proper name."""
+    """The source with its GGUF tag resolved to the canonical name."""
     models = gguf_models(repository.gguf_files())
     tag = choose_gguf(models, source.tag, source.place)
     if not source.tag and len(models) > 1:
@@ -285,8 +286,8 @@ def _fill(
 
 @dataclass(slots=True)
 class _HubFile:
-    """A GGUF of the hub on its way into the store: the headers are here, so that a refusal costs no download; the rest comes when
-    its weights are to be read. Where the disk cannot hold the files and the model, the files go while the model is written."""
+    """A GGUF being pulled from the hub. Headers come first, so a refusal costs no download; weights are fetched on demand. If the
+    disk cannot hold both copies, the downloaded files are removed as the model is written."""
 
     found: HubGguf
     repository: HubRepository
@@ -317,8 +318,8 @@ class _HubFile:
 
 
 def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source]:
-    """The stored model if it is of the revision that was asked for, and the source of what it lacks. Without a revision the
-    stored one is meant. The hub takes names in any case, so one that is stored keeps its own."""
+    """The stored model, if its revision matches, and the source for its missing parts. The revision defaults to the stored one.
+    Hub names are case-insensitive, so the stored spelling is kept."""
     same = [name for name in store.names() if name.lower() == source.name.lower()]
     source = replace(source, name=same[0]) if same and source.name not in same else source
     model = store.find(source.name)
@@ -335,7 +336,7 @@ def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source
 
 
 def _settle_small(folder: Path, warn: Callable[[str], None]) -> None:
-    """Before the weights come: texts as UTF-8, an old tokenizer translated, and a warning where there is none."""
+    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer, and warn if there is none."""
     _as_utf8(folder)
     sentencepiece = folder / SENTENCEPIECE_FILE
     if library_vocabulary(folder) is not None:
@@ -350,7 +351,7 @@ def _settle_small(folder: Path, warn: Callable[[str], None]) -> None:
 
 
 def _settle_weights(folder: Path) -> None:
-    """Give weights that came without an index the names by which they are found: one file its own, several an index."""
+    """Make unindexed weights findable: rename a single file, or write an index for several."""
     if (folder / SINGLE_FILE).is_file() or (folder / INDEX_FILE).is_file():
         return
     tensors = open_folder(folder).checkpoint.tensors
@@ -362,7 +363,7 @@ def _settle_weights(folder: Path) -> None:
 
 
 def _as_utf8(folder: Path) -> None:
-    """Write the texts that Windows saved (byte-order mark, UTF-16) as a model's libraries read them: plain UTF-8."""
+    """Re-encode Windows text files (byte-order mark, UTF-16) as the plain UTF-8 that libraries expect."""
     for path in (folder / name for name in (*SMALL_FILES, INDEX_FILE)):
         if path.is_file():
             data = path.read_bytes()
@@ -371,14 +372,14 @@ def _as_utf8(folder: Path) -> None:
             except user_text.Unreadable as error:
                 raise ModelRefused(f"{path.name}: {error}") from None
             if plain != data:
-                path.unlink()  # it may be a second name of the file that was fetched
+                path.unlink()  # it may be a hard link to the download
                 path.write_bytes(plain)
 
 
 def _finish(source: Source, store: ModelStore, folder: Path, tell: Progress, record: Record | None) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
     manifest = make_manifest(folder, source.name, f"{source.kind}:{Path(source.place).name}", store.hashes, tell)
-    revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not say which it is
+    revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
     write_manifest(folder, replace(manifest, revision=revision))
     opened = open_folder(folder)
     tensors = list(opened.checkpoint.tensors.values())
@@ -399,7 +400,7 @@ def _finish(source: Source, store: ModelStore, folder: Path, tell: Progress, rec
 
 
 def _intact(store: ModelStore, model: StoredModel, layers: LayerRange | None, tell: Progress) -> bool:
-    """True if every tensor that ``layers`` (None: all) need is there and still what the manifest says."""
+    """True if every tensor of ``layers`` (None: all) is present and matches the manifest."""
     try:
         verify_shard(model.path, layers or model.spec.whole, store.hashes, tell)
     except (ModelRefused, OSError):
@@ -408,7 +409,7 @@ def _intact(store: ModelStore, model: StoredModel, layers: LayerRange | None, te
 
 
 def _copy_folder(source: Path, target: Path, tell: Progress, warn: Callable[[str], None], store: ModelStore) -> None:
-    """Copy what a model needs and nothing else: no pickles, no code, no folders. What is refused is refused first."""
+    """Validate, then copy only the files that a model needs: no pickles, code or folders."""
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
         raise ModelRefused(without_config(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
@@ -438,7 +439,7 @@ def _copy_folder(source: Path, target: Path, tell: Progress, warn: Callable[[str
 
 
 def _link(source: Path, target: Path) -> None:
-    """A second name for a fetched file, so that a failure after the download costs no second download."""
+    """Hard-link a fetched file, so that a later failure does not cost a second download."""
     try:
         os.link(source, target)
     except OSError:  # a filesystem without links

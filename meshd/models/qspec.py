@@ -36,11 +36,9 @@ from meshd.models.checkpoint import (
 from meshd.vocabulary import ModelSpec
 
 # --- golden prompts ---------------------------------------------------------------------------------------------------
-# The golden prompts: short runs of token ids that every device derives alike from the model's vocabulary alone.
-#
-# No tokenizer is asked, so a device without one derives them too. Ids come from the middle of the vocabulary: the beginning
-# holds control tokens in most models, and the end holds added ones and padding rows that were never trained. Ids with a meaning
-# of their own (end, begin, added tokens) are left out wherever they lie. Pure.
+# Short sequences of token ids derived from the vocabulary alone, so every device gets the same ones without a tokenizer. Ids come
+# from the middle: most vocabularies start with control tokens and end with added tokens and untrained padding. Special ids (EOS,
+# BOS, added tokens) are always skipped.
 
 PROMPTS: Final = 12
 SHORTEST_TOKENS: Final = 9
@@ -81,7 +79,7 @@ class RecordedPrompt:
 
 
 class QspecFile:
-    """A qspec that is there and fits the model described by ``spec`` (of the file's own dtype)."""
+    """An existing qspec file that matches ``spec`` (in the file's own dtype)."""
 
     def __init__(self, path: Path, spec: ModelSpec) -> None:
         self.path = path
@@ -122,8 +120,8 @@ class QspecFile:
 
 
 class QspecWriter:
-    """Fills a qspec boundary by boundary, in whatever order the layers are computed. Bytes depend on what is put only. A file
-    that an earlier writer of the same model left is filled further."""
+    """Writes a qspec boundary by boundary, in any order. The output depends only on the data. Resumes an unfinished file of the
+    same model."""
 
     def __init__(self, path: Path, spec: ModelSpec, prompts: Sequence[tuple[int, ...]]) -> None:
         self.path = path
@@ -149,20 +147,20 @@ class QspecWriter:
             self._put(f"prompt.{number}.ids", struct.pack(f"<{len(ids)}i", *ids))
 
     def residual(self, prompt: int, boundary: int, rows: bytes) -> None:
-        """All rows of ``prompt`` that enter layer ``boundary``."""
+        """Write the rows of ``prompt`` that enter layer ``boundary``."""
         size = self._lengths[prompt] * self._row_bytes
         if len(rows) != size:
             raise ModelRefused(f"{len(rows)} bytes are not the rows of golden prompt {prompt}")
         self._put(f"prompt.{prompt}.residual", rows, boundary * size)
 
     def rows(self, prompt: int, boundary: int) -> bytes:
-        """What `residual` was given."""
+        """Read back what `residual` wrote."""
         size = self._lengths[prompt] * self._row_bytes
         with self.path.open("rb") as file:
             return _read(file, self._places[f"prompt.{prompt}.residual"].start + boundary * size, size)
 
     def ends(self, prompt: int, argmax: Sequence[int], margin: Sequence[float]) -> None:
-        """What the head makes of the last boundary."""
+        """Write the head's greedy ids and margins."""
         self._put(f"prompt.{prompt}.argmax", struct.pack(f"<{len(argmax)}i", *argmax))
         self._put(f"prompt.{prompt}.margin", struct.pack(f"<{len(margin)}f", *margin))
 
@@ -196,7 +194,7 @@ def _read_header(path: Path, digest: str) -> dict[str, TensorInfo]:
         raise ModelRefused(f"{path} cannot be read: {error}") from error
     metadata = parse_json_untrusted(header, path.name).get("__metadata__")
     if not isinstance(metadata, Mapping) or metadata.get("format") != FORMAT:
-        raise ModelRefused(f"{path} is no qspec of this version: 'meshd qspec MODEL' records it again")
+        raise ModelRefused(f"{path} is not a qspec of this version: 'meshd qspec MODEL' records it again")
     if metadata.get("digest") != digest:
         raise ModelRefused(f"{path} is the qspec of model {str(metadata.get('digest'))[:32]}, not of {digest}")
     return {tensor.name: tensor for tensor in parse_header_untrusted(header, path.name, size)}
@@ -216,7 +214,7 @@ def _noise(file: BinaryIO, place: TensorInfo, layers: int) -> tuple[tuple[float,
         raise ModelRefused(f"{place.file}: 'noise' does not fit the model")
     values = struct.unpack(f"<{2 * layers}f", _read(file, place.start, place.size_bytes))
     if not all(0.0 <= value < float("inf") for value in values):
-        raise ModelRefused(f"{place.file}: 'noise' has a value that is no distance")
+        raise ModelRefused(f"{place.file}: 'noise' has a value that is not a distance")
     return values[:layers], values[layers:]
 
 

@@ -1,14 +1,12 @@
-"""Receives a part of a model, tensor by tensor, and installs it: what a node needs of what its neighbours have.
+"""Receives a shard (the part of a model that a node needs) tensor by tensor, and installs it.
 
-Owns the files of a shard on their way in. Where the bytes come from is somebody else's: they are believed only after their
-SHA-256 is the manifest's, and the manifest only after its digest is the one that was asked for. Blocking, standard library
-only; one receiver per store.
+The caller supplies the bytes. A tensor is trusted only if its SHA-256 matches the manifest, and the manifest only if it has the
+requested digest. Blocking, standard library only; one receiver per store.
 
-Layout: one file per layer, one for the embedding and one for norm and head, each complete or not there; the index names
-them all. So a node that takes more layers later adds files, and no byte that a worker maps ever changes; a stored file that a
-failing disk or a power cut has damaged counts as not there, and comes again. Tensors are written in
-order of offset; how far each has come is noted every few megabytes, and a broken transfer goes on from the note.
-Errors: ModelRefused naming the tensor, StoreFull, StateError.
+Layout: one file per layer, one for the embedding, and one for norm and head. Each is complete or absent, and the index lists them
+all. More layers only add files, so mapped bytes never change. A file damaged by a failing disk or power cut counts as absent and
+is fetched again. Tensors are written in offset order. Progress is saved every few megabytes, so a transfer can resume. Errors:
+ModelRefused naming the tensor, StoreFull, StateError.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES, QSPEC_FILE)
-"""Files that travel whole, beside the manifest."""
+"""Files transferred whole, along with the manifest."""
 
 COMPANION_CAP_BYTES: Final = 256 << 20  # a qspec of a large model
 _NOTE_EVERY_BYTES: Final = 8 << 20
@@ -66,7 +64,7 @@ class WantedTensor:
 
 
 class IncomingShard:
-    """A shard of the model with ``digest``, as far as it has come. Its state is on the disk: begin again after a break."""
+    """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed."""
 
     def __init__(self, store: ModelStore, digest: str, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
         self.manifest = _checked_manifest(manifest_text, digest)
@@ -98,7 +96,7 @@ class IncomingShard:
         self._store.require_room(sum(item.size_bytes - item.have_bytes for item in self.wanted(layers)))
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """Take the next bytes of a tensor; True when it is whole and proven. A whole one with wrong bytes begins anew."""
+        """Append bytes to a tensor; True once it is complete and verified. A hash mismatch restarts the tensor."""
         tensor = self._tensors.get(name)
         if tensor is None:
             raise ModelRefused(f"{self.manifest.spec.name} has no tensor {name[:200]!r}")
@@ -126,7 +124,7 @@ class IncomingShard:
         return True
 
     def pause(self) -> None:
-        """Note how far every tensor has come: the next transfer goes on from there."""
+        """Save each tensor's progress, so that the next transfer resumes there."""
         with disk_errors(self._store.root):
             self._note(0)
 
@@ -158,7 +156,7 @@ class IncomingShard:
         return model
 
     def _add(self, files: list[str], folder: Path, present: Mapping[str, str]) -> None:
-        """Move finished files to those of an installed model. Each is on the disk before it has its name there."""
+        """Move finished files into an installed model, flushing each before its rename."""
         for file in files:
             flush(self._folder / file)
             (self._folder / file).replace(folder / file)
@@ -166,7 +164,7 @@ class IncomingShard:
         flush(folder)
 
     def _prove(self, files: list[str]) -> None:
-        """Hash what is on the disk once more: a power cut can keep the note and lose the bytes. The store's cache keeps it."""
+        """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes. The store caches the hashes."""
         tensors = [tensor for tensor in self._tensors.values() if tensor.file in files]
         with disk_errors(self._store.root):
             found = self._store.hashes.of(self._folder, tensors)
@@ -182,7 +180,7 @@ class IncomingShard:
         return self._store.by_digest(self.manifest.spec.digest)
 
     def _stored_names(self) -> dict[str, str]:
-        """``tensor -> file`` of what the store has of this model already; nothing where its files say nothing of themselves."""
+        """``tensor -> file`` for this model's stored tensors; empty if the headers are unreadable."""
         stored = self._stored()
         if stored is None:
             return {}
@@ -192,8 +190,8 @@ class IncomingShard:
             return {}
 
     def _write_index(self, folder: Path, keep: Mapping[str, str]) -> None:
-        """The index over files that are there and files that may come: replaced as a whole. A single file needs none; one
-        that is kept for nothing is damaged, and would hide the index."""
+        """Replace the index of present and future files. A single-file model needs none. A single file with no tensor in ``keep``
+        is damaged and would shadow the index."""
         single = folder / SINGLE_FILE
         if single.is_file() and keep:
             return
@@ -217,7 +215,7 @@ class IncomingShard:
     def _write_companions(self, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
         for name, content in companions.items():
             if name not in COMPANIONS or len(content) > COMPANION_CAP_BYTES:
-                raise ModelRefused(f"{name[:200]!r} is no part of a model, or too large")
+                raise ModelRefused(f"{name[:200]!r} is not part of a model, or too large")
         for name in COMPANIONS:
             if name in companions:
                 _replace(self._folder / name, companions[name])
@@ -232,7 +230,7 @@ class IncomingShard:
         _replace(self._folder / MANIFEST_FILE, manifest_text)
 
     def _read_notes(self) -> dict[str, int]:
-        """How far each tensor has come; nothing where the note or the file is gone."""
+        """Each tensor's saved progress, unless the note or the file is missing."""
         notes: dict[str, int] = {}
         with contextlib.suppress(OSError, ModelRefused):
             notes = parse_json_untrusted(read_capped(self._folder / _NOTES, JSON_CAP_BYTES), _NOTES)
@@ -261,14 +259,14 @@ class IncomingShard:
 
 
 def read_part(folder: Path, tensor: TensorInfo, offset: int, length: int) -> bytes:
-    """The other side: bytes ``[offset, offset + length)`` of a stored tensor, fewer at its end."""
+    """Sender side: bytes ``[offset, offset + length)`` of a stored tensor, fewer at its end."""
     with (folder / tensor.file).open("rb") as file:
         file.seek(tensor.start + offset)
         return file.read(max(0, min(length, tensor.size_bytes - offset)))
 
 
 def companions_of(model: StoredModel) -> dict[str, bytes]:
-    """The other side: the files that travel whole."""
+    """Sender side: the files that are transferred whole."""
     with disk_errors(model.path.parent):
         return {name: (model.path / name).read_bytes() for name in COMPANIONS if (model.path / name).is_file()}
 
@@ -283,7 +281,7 @@ def _checked_manifest(text: bytes, digest: str) -> Manifest:
 
 
 def _plan_files(manifest: Manifest, anatomy: Anatomy) -> tuple[dict[str, TensorInfo], dict[str, bytes]]:
-    """Where each tensor will lie, and each file's header. Sizes are computed from checked shapes."""
+    """Each tensor's planned location, and each file's header. Sizes come from validated shapes."""
     tensors: dict[str, TensorInfo] = {}
     headers: dict[str, bytes] = {}
     for file, members in anatomy.files().items():
@@ -316,7 +314,7 @@ def _sha256(file: Any, size: int) -> str:
 
 
 def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:
-    """``lasting``: on the disk before it has its name, which costs too much for a note that is soon written again."""
+    """Replace a file. ``lasting`` flushes before the rename, which is too slow for frequent progress notes."""
     draft = path.with_name(f"{path.name}.{os.getpid()}")
     draft.write_bytes(content)
     if lasting:

@@ -1,8 +1,8 @@
-"""Builds a `ModelSpec` from a model folder: ``config.json`` and tensor headers, never the weights.
+"""Builds a `ModelSpec` and groups tensors by layer, from ``config.json`` and tensor headers. Never reads weights.
 
-Owns the many spellings of the same few numbers in configs, and the rule for where an answer ends: the union of what config,
-generation config and tokenizer config call the end, because each of them alone has been wrong in published checkpoints.
-Standard library only: the daemon uses it. Sizes are bytes of the checkpoint's own dtype. Errors: ModelRefused.
+Handles the many spellings of config keys. EOS ids are the union of config, generation config and tokenizer config, because each
+alone has been wrong in published checkpoints. Standard library only: the daemon uses it. Sizes are bytes in the checkpoint's own
+dtype. Errors: ModelRefused.
 """
 
 from __future__ import annotations
@@ -32,16 +32,12 @@ from meshd.models.gguf.architectures import cached_values, facts_of
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------
-# Which tensors belong to which layer, and which to the two ends, for any causal language model's checkpoint.
+# `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...). Embeddings go with
+# the first layer, final norm and head with the last. Vision and audio parts are left out.
 #
-# Owns the reading of tensor *names*. `dissect` finds the decoder's layer list generically (``model.layers.N.``,
-# ``transformer.h.N.``, ``language_model.model.layers.N.`` ...) and sorts what lies outside of it: embeddings go with the first
-# layer, final norm and head with the last. Vision and audio parts of multimodal checkpoints serve no text and are left out.
-# Pure.
-#
-# Invariants: every layer below ``num_layers`` has tensors; a tied head is the embedding again. A head that is stored is the
-# head, whatever the config says: configs have been wrong, and transformers believes the file too. A tensor outside the layers
-# whose place is not evident goes to both ends: holding it in vain is cheap, missing it is not. Errors: ModelRefused.
+# Invariants: every layer below ``num_layers`` has tensors, and a tied head is the embedding. As in transformers, a stored head
+# overrides the config, which can be wrong. An unrecognised tensor outside the layers goes to both ends: an extra one is cheap, a
+# missing one is not.
 
 _HEAD_PARTS: Final = frozenset({"lm_head", "embed_out", "output"})
 _TABLE_PARTS: Final = (
@@ -92,7 +88,7 @@ class Anatomy:
 
 
 def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
-    """Sort a checkpoint's tensors. ``tie`` is what the config says of a tied head (None: nothing)."""
+    """Group a checkpoint's tensors by layer. ``tie`` is the config's tied-head setting, or None if unset."""
     usable = [name for name in sorted(names) if not _BUFFERS.search(name)]
     if any(_NATIVE.search(name) for name in usable):
         raise ModelRefused(
@@ -107,7 +103,7 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
         index = _index(name, prefix)
         if index is None:
             outside.append(name)
-        elif index < num_layers:  # further ones are draft heads (multi-token prediction), which nobody runs
+        elif index < num_layers:  # later ones are unused draft heads (multi-token prediction)
             layers[index].append(name)
     outer = [name for name in outside if _is_text(name, root)]
     heads = [name for name in outer if _HEAD_PARTS.intersection(name.split("."))]
@@ -128,7 +124,7 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
 
 
 def _layer_list(names: list[str], num_layers: int) -> str:
-    """The prefix under which ``0 .. num_layers-1`` all occur; of several the one of the text model, then the largest."""
+    """The prefix that has all of ``0 .. num_layers-1``. Prefers the text model's, then the largest."""
     found: defaultdict[str, set[int]] = defaultdict(set)
     sizes: defaultdict[str, int] = defaultdict(int)
     for name in names:
@@ -206,7 +202,7 @@ _CONTEXT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ModelFolder:
-    """A model as it lies on disk: config, headers, and which tensor goes where."""
+    """A model on disk: config, headers and tensor placement."""
 
     path: Path
     config: Mapping[str, Any]
@@ -227,7 +223,7 @@ class ModelFolder:
 
 
 def open_folder(path: Path) -> ModelFolder:
-    """Read a model folder's config and headers. Refuses what would need foreign code or cannot be cut."""
+    """Read a model folder's config and headers. Refuses models that need remote code or cannot be cut."""
     config = parse_json_untrusted(read_capped(path / "config.json", JSON_CAP_BYTES), "config.json")
     refuse_unsafe(config)
     text = text_config(config)
@@ -237,7 +233,7 @@ def open_folder(path: Path) -> ModelFolder:
 
 
 def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
-    """`ModelFolder.tensors_of` of the folder at ``path``, for a node's loader: a disk's refusal is a StateError."""
+    """`ModelFolder.tensors_of` for the folder at ``path``, for the stage loader. Disk errors become StateError."""
     with disk_errors(path):
         return open_folder(path).tensors_of(layers)
 
@@ -327,7 +323,7 @@ def _wants_code(part: Mapping[str, Any]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class EndIds:
-    """Token ids that end an answer, and the one that begins a text."""
+    """The EOS token ids and the BOS id."""
 
     eos: frozenset[int]
     bos: int | None
@@ -415,7 +411,7 @@ def _tie(config: Mapping[str, Any], text: Mapping[str, Any]) -> bool | None:
 
 
 def _dtype(checkpoint: Checkpoint) -> str:
-    """The dtype of most bytes. A matrix in anything else than plain floats cannot be run."""
+    """The dtype of most bytes. Only plain float matrices can be run."""
     sizes: dict[str, int] = {}
     for tensor in checkpoint.tensors.values():
         if (

@@ -9,9 +9,9 @@ Layout under the root (``<state-dir>/models``)::
     hashes.json        tensor hashes (a cache)
     *.lock             held while the registry changes, or while a source is pulled
 
-Invariants: a name is looked up, never used as a path; a model is installed by one rename, so it is there whole or not at
-all; bytes of an installed file never change, removal unlinks them (a worker that maps them keeps them). Blocking, standard
-library only. Errors: ModelNotFound, ModelRefused, StoreFull, StateError.
+Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed files never change;
+removal unlinks them, so a worker's mapping stays valid. Blocking, standard library only. Errors: ModelNotFound, ModelRefused,
+StoreFull, StateError.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, ModelSpec, is_model_name
 
 QSPEC_FILE: Final = "qspec.safetensors"
-_SPARE_BYTES: Final = 64 * MB  # room that an install leaves on the disk
+_SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class StoredModel:
 
     @property
     def quantisation(self) -> str | None:
-        """What a GGUF file calls its mixture of types, such as Q4_K_M; None for other formats. Raises ModelRefused."""
+        """The GGUF quantisation, such as Q4_K_M; None for other formats. Raises ModelRefused."""
         return facts.quantisation if (facts := self._gguf_facts()) else None
 
     @property
@@ -98,7 +98,7 @@ class LocalModel:
         return cls(model.spec, model.path, quantisation=model.quantisation, stride=model.stride)
 
     def within(self, context: int | None) -> LocalModel:
-        """The same model, of whose sessions none grows beyond ``context`` tokens here."""
+        """The same model, with local sessions limited to ``context`` tokens."""
         if context is None or context >= self.spec.context:
             return self
         return replace(self, spec=replace(self.spec, context=context))
@@ -145,7 +145,7 @@ class ModelStore:
         return replace(model, name=name, spec=replace(as_dtype(model.spec, dtype), name=name))
 
     def get(self, name: str) -> StoredModel:
-        """`find` by a typed name, or ModelNotFound saying how to get it."""
+        """`find` by a typed name. Raises ModelNotFound with a hint on getting the model."""
         model = self.find(self.name_of(name))
         if model is not None:
             return model
@@ -158,7 +158,7 @@ class ModelStore:
         raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
 
     def by_digest(self, digest: str) -> StoredModel | None:
-        """The model with that digest, be it a variant's."""
+        """The model or dtype variant with that digest."""
         for model in self.models():
             if model.spec.digest == digest:
                 return model
@@ -168,8 +168,8 @@ class ModelStore:
         return None
 
     def remove(self, name: str) -> int:
-        """Forget a model, a damaged one too, and unlink its files. The bytes freed (0 when another name shares them). A variant
-        (``@dtype``) has no files: ModelNotFound, so that nobody loses the model that it is computed from."""
+        """Remove a model, even a damaged one, and return the bytes freed (0 if another name shares the files). A variant
+        (``@dtype``) has no files and raises ModelNotFound, which protects its base model."""
         name = self.name_of(name)
         with self._changing():
             registry = self._registry()
@@ -199,7 +199,7 @@ class ModelStore:
             shutil.rmtree(folder, ignore_errors=True)
 
     def install(self, folder: Path, name: str) -> StoredModel:
-        """Take a finished folder (with its manifest) under ``name``: one rename, after its files are on the disk."""
+        """Install a finished folder (with its manifest) as ``name``: flush, then rename atomically."""
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
         manifest = read_manifest(folder)
@@ -222,7 +222,7 @@ class ModelStore:
         return self.get(name)
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
-        """Put a newly recorded qspec beside an installed model: by rename, as everything here."""
+        """Add a newly recorded qspec to an installed model, by atomic rename."""
         with disk_errors(self.root):
             draft = model.path / f".{QSPEC_FILE}.{os.getpid()}"
             shutil.copyfile(qspec, draft)
@@ -231,11 +231,11 @@ class ModelStore:
             flush(model.path)
 
     def qspec_draft(self, digest: str) -> Path:
-        """Where the qspec of the model with that digest is written while it is recorded; the same file after a break."""
+        """The path of this digest's qspec during recording; stable across interruptions."""
         return self.partial(f"recording {digest}") / QSPEC_FILE
 
     def partial(self, source: str) -> Path:
-        """The folder where a pull of ``source`` keeps what it has; the same one after a break."""
+        """The folder for partial downloads of ``source``; stable across interruptions."""
         self._make_root()
         folder = self.root / "partial" / hashlib.sha256(source.encode()).hexdigest()[:24]
         with disk_errors(self.root):
@@ -258,8 +258,8 @@ class ModelStore:
             )
 
     def sweep(self) -> None:
-        """Put back what a crash caught between two renames; remove what crashed pulls and removals left behind: folders of
-        processes that are gone, and unregistered models. Called when a daemon starts and before each pull."""
+        """Crash recovery: restore models caught between two renames, and remove dead processes' folders and unregistered models.
+        Runs at daemon start and before each pull."""
         if not self.root.is_dir():
             return
         with self._changing():
@@ -272,7 +272,7 @@ class ModelStore:
                     shutil.rmtree(entry, ignore_errors=True)
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
-        """A model that was on its way out when its successor had not come in yet. Under the lock nobody else moves one."""
+        """Restore a model that was moved away but never replaced. The lock excludes concurrent moves."""
         try:
             folder = self.root / f"m-{read_manifest(away / 'model').spec.digest}"
         except (ModelRefused, OSError):
@@ -293,7 +293,7 @@ class ModelStore:
         return StoredModel(name, path, replace(manifest.spec, name=name), manifest)
 
     def _registry(self) -> dict[str, str]:
-        """``name -> folder``. Only folders of this store's own making are believed."""
+        """``name -> folder``. Only folders that this store created are accepted."""
         written = self._written_registry()
         return self._rebuilt() if written is None else written
 
@@ -329,7 +329,7 @@ class ModelStore:
             flush(self.root)
 
     def _discard(self, folder: Path) -> None:
-        """Away from its name at once, then unlinked."""
+        """Rename the folder away, then delete it."""
         if folder.is_dir():
             self._replace(folder, None)
 
@@ -361,7 +361,7 @@ class ModelStore:
 
 
 def _keep_qspec(old: Path, new: Path) -> None:
-    """The digest is the same, so what was recorded of the old copy holds for the new one."""
+    """Carry the old copy's qspec over; it is still valid because the digest is the same."""
     if (old / QSPEC_FILE).is_file() and not (new / QSPEC_FILE).exists():
         shutil.copyfile(old / QSPEC_FILE, new / QSPEC_FILE)
         flush(new / QSPEC_FILE)
@@ -381,18 +381,18 @@ def _is_entry(name: Any, folder: Any) -> bool:
 
 
 def _is_left_over(name: str, used: set[str] | None) -> bool:
-    """``used``: the folders that the registry names; without one (None) no model is removed, as it may be somebody's."""
+    """True for a leftover folder. ``used``: the registered folders. If None, all models are kept, as any may be in use."""
     kind, _, rest = name.partition("-")
     if kind == "m":
         return used is not None and name not in used
     owner = rest.partition("-")[0]
     if kind == "old":
-        return owner.isdigit()  # under the registry's lock nobody is at work on it, even if the number lives again
+        return owner.isdigit()  # unused while the registry lock is held, even if the PID was reused
     return kind == "new" and owner.isdigit() and not _is_running(int(owner))
 
 
 def _is_running(pid: int) -> bool:
-    """True for a live process, and wherever that cannot be asked without harm (Windows: signal 0 kills)."""
+    """True for a live process, or if there is no safe check (on Windows, signal 0 kills)."""
     if os.name != "posix":
         return True
     try:

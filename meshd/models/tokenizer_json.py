@@ -1,4 +1,4 @@
-"""The ``tokenizer.json`` of a model folder, or what it would be where a folder has only the older files.
+"""Reads a model folder's ``tokenizer.json``, or builds it from legacy tokenizer files.
 
 Older checkpoints have ``vocab.json`` and ``merges.txt`` (byte-level BPE), or ``tokenizer.model`` (SentencePiece). Both are
 translated with the tables for GGUF files, whose metadata has the same facts. A vocabulary whose pre-tokenizer is not known is
@@ -33,7 +33,7 @@ _PRE_TOKENIZERS: Final[Mapping[str, str]] = {
 """transformers' class of a tokenizer -> llama.cpp's name of its pre-tokenizer."""
 
 _JOINED_DIGIT: Final = re.compile(r".[0-9]|[0-9].")
-_ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")  # say nothing: the architecture does
+_ANY_CLASS: Final = ("", "PreTrainedTokenizer", "TokenizersBackend")  # generic: the architecture decides
 
 _BPE: Final = 2  # SentencePiece's number for this kind of model
 
@@ -104,7 +104,7 @@ def _pre_tokenizer(folder: Path, tokens: Iterable[str]) -> str:
     if kind not in _PRE_TOKENIZERS:
         raise ModelRefused(f"a {kind[:100]} without {TOKENIZER_FILE} is not supported")
     name = _PRE_TOKENIZERS[kind]
-    # GPT2Tokenizer is also the class of SmolLM, StarCoder and Granite, which cut digits apart: no token of theirs joins one
+    # SmolLM, StarCoder and Granite also use GPT2Tokenizer but split digits, so none of their tokens joins one
     return "smollm" if name == "gpt-2" and not any(_JOINED_DIGIT.search(token) for token in tokens) else name
 
 
@@ -138,7 +138,7 @@ def from_sentencepiece(folder: Path) -> tuple[Json, Json]:
 
 
 def _with_added(pipeline: Json, folder: Path) -> Json:
-    """With the tokens that were added later: an older folder has them in a file of their own."""
+    """Include the added tokens, which older folders keep in a separate file."""
     added = _read_json(folder / "added_tokens.json")
     known = {token["content"] for token in pipeline["added_tokens"]}
     more = [added_token(_id(added[text]), text, special=False) for text in added if text not in known]
@@ -157,7 +157,7 @@ def _id(value: Any) -> int:
 
 
 class _Message:
-    """A protobuf message: its fields by number. Raises ValueError or IndexError for bytes that are none."""
+    """A protobuf message's fields by number. Invalid bytes raise ValueError or IndexError."""
 
     def __init__(self, data: bytes) -> None:
         self._fields: dict[int, list[int | bytes]] = {}

@@ -146,8 +146,8 @@ def test_a_manifest_or_config_of_another_model_is_refused(neighbour: StoredModel
     for change, said in (
         ({"config.json": b"{}"}, r"config\.json"),
         ({"tokenizer.json": b"{}"}, "tokenizer"),
-        ({"../evil": b""}, "no part of a model"),
-        ({"pytorch_model.bin": b""}, "no part of a model"),
+        ({"../evil": b""}, "not part of a model"),
+        ({"pytorch_model.bin": b""}, "not part of a model"),
     ):
         with pytest.raises(ModelRefused, match=said):
             IncomingShard(store, neighbour.spec.digest, text, {**companions, **change})

@@ -1,12 +1,11 @@
-"""A stored GGUF model: what its config says, where it may be cut, and what the metadata of a part says. Pure.
+"""GGUF architectures: a stored model's config, where it may be cut, and the metadata of each part. Pure.
 
-llama.cpp loads a part of a model, layers ``a..b``, as a small model of its own, as long as the part's metadata is right. The
-rules differ by architecture, and a wrong one gives wrong answers without a word. So only architectures of the table below are
-kept as GGUF; each was proven: the logits of all parts, run one after the other, equal those of the whole model bit for bit.
+Given the right metadata, llama.cpp loads layers ``a..b`` as a small model. The rules differ by architecture, and a wrong rule
+silently gives wrong answers. Only architectures in the table below are therefore kept as GGUF. Each was verified: its parts, run
+in sequence, give the whole model's logits bit for bit.
 
-The library does not accept every run of layers as a model: it may insist on a layer with a sliding window, for example. Such a
-part gets *stand-ins*, layers of zeros that no row passes through (`BlockLayout`).
-Errors: ModelRefused naming the architecture.
+The library rejects some layer ranges; it may require a sliding-window layer, for example. Such a part gets *stand-ins*, layers of
+zeros that no row passes through (`BlockLayout`). Errors: ModelRefused naming the architecture.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ class Architecture:
 
     embedding: str = "embd"  # the library's name for what enters the first layer
     window: int = (
-        0  # unless the file lists them, each so-manyth layer has full attention and the others a sliding window
+        0  # unless the file lists them, every Nth layer has full attention and the others use a sliding window
     )
     recurrent: int = 0  # the same for layers with a recurrent state
-    stride: int = 1  # a pattern of so many layers is fixed in the library's code
-    fewest: int = 1  # layers that it loads
+    stride: int = 1  # period of a layer pattern hard-coded in the library
+    fewest: int = 1  # fewest layers that the library loads
     whole: int = 0  # it recognises a variant by this number of layers: such a model is not cut
 
     @property
@@ -71,7 +70,7 @@ def _own(metadata: Metadata, key: str) -> Any:
 
 
 def architecture_of(metadata: Metadata) -> Architecture:
-    """The rules for a GGUF. Raises ModelRefused for one without."""
+    """The rules for a GGUF's architecture. Raises ModelRefused if it is unsupported."""
     name = str(metadata.get("general.architecture", ""))
     found = ARCHITECTURES.get(name)
     if found is None:
@@ -87,7 +86,7 @@ def architecture_of(metadata: Metadata) -> Architecture:
 
 
 def layer_count(metadata: Metadata) -> int:
-    """The layers that compute an answer; blocks that only draft are none. Raises ModelRefused, as `architecture_of` does."""
+    """The number of layers, excluding draft blocks. Raises ModelRefused, as `architecture_of` does."""
     architecture_of(metadata)
     name = metadata["general.architecture"]
     count = metadata.get(f"{name}.block_count")
@@ -98,7 +97,7 @@ def layer_count(metadata: Metadata) -> int:
 
 
 def stride_of(metadata: Metadata) -> int:
-    """Nodes begin their ranges at multiples of this. Elsewhere they would compute stand-ins for every token."""
+    """The alignment of range starts. An unaligned range would compute stand-ins for every token."""
     rules = architecture_of(metadata)
     return rules.whole if layer_count(metadata) == rules.whole else rules.stride
 
@@ -121,14 +120,14 @@ def recurrent_layers(metadata: Metadata) -> list[int]:
 
 
 def _marked(pattern: int | list[Any], count: int) -> list[int]:
-    """``pattern`` has a flag for each layer, or marks all but each so-manyth."""
+    """The marked layers. ``pattern`` is a flag per layer, or N to mark all but every Nth."""
     if isinstance(pattern, list):
         return [layer for layer, flag in enumerate(pattern[:count]) if flag]
     return [layer for layer in range(count) if (layer + 1) % pattern]
 
 
 def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
-    """How many numbers the keys and values of one token have in ``layers``."""
+    """The number of KV cache values per token in ``layers``."""
     windowed, recurrent = windowed_layers(metadata), recurrent_layers(metadata)
 
     def number(key: str, layer: int) -> int:
@@ -148,7 +147,7 @@ def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
 
 
 def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
-    """What the recurrent ones of ``layers`` keep for one session."""
+    """Bytes of recurrent state per session in ``layers``."""
     kernel, inner, size, groups = (
         int(_own(metadata, f"ssm.{key}") or 0) for key in ("conv_kernel", "inner_size", "state_size", "group_count")
     )
@@ -161,22 +160,21 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BlockLayout:
-    """The blocks of a part, each as the number of the model's layer whose kind and shapes it has. Those at the indexes ``real``
-    are these layers; the others are stand-ins."""
+    """A part's blocks, each given as the model layer whose kind and shapes it has. Blocks outside ``real`` are stand-ins."""
 
     blocks: tuple[int, ...]
     real: range
 
 
 def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
-    """``layers`` with the stand-ins without which the library would end its process, or compute something else."""
+    """``layers`` plus the stand-ins that keep the library from aborting or computing wrong results."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     own, recurrent = range(layers.start, layers.end), recurrent_layers(metadata)
     kinds = windowed_layers(metadata), recurrent, [layer for layer in range(count) if layer not in recurrent]
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
     before = [layers.start] * (layers.start % rules.stride)
-    if layers.end == count:  # else they stand behind, where rows have left and nothing is computed
+    if layers.end == count:  # otherwise they go after the exit point and are never computed
         before, more = before + more, []
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
 
@@ -202,8 +200,8 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):
         shared.pop("rope_freqs.weight", None)  # the loader refuses a tensor that no layer reads
-    # LongRoPE: the library chooses a set by the size of its pool of cells, which differs between nodes and grows. So both sets
-    # are the one that it takes for the model's full context.
+    # LongRoPE: the library selects a set by its pool size, which grows and differs between nodes. So both sets get the values
+    # used for the model's full context.
     sets = "rope_factors_short.weight", "rope_factors_long.weight"
     if all(name in shared for name in sets):
         context = _own(metadata, "context_length") or 0
@@ -214,9 +212,9 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
 
 @dataclass(frozen=True, slots=True)
 class GgufFacts:
-    """What `config.json` says of the GGUF. ``dtype`` is the type of most bytes, ``quantisation`` the file's name for its mixture
-    of types (Q4_K_M). ``metadata`` maps a key to its type and value, ``types`` a tensor to its type;
-    ``shared`` are small tensors that every stage needs (factors of rotary frequencies), with type and bytes."""
+    """The GGUF section of `config.json`. ``dtype`` is the type of most bytes, ``quantisation`` the name of the mixture (Q4_K_M).
+    ``metadata`` maps a key to its type and value, ``types`` a tensor to its type. ``shared`` has the type and bytes of small
+    tensors that every stage needs (RoPE factors)."""
 
     dtype: str
     quantisation: str
@@ -235,8 +233,7 @@ class GgufFacts:
 
 
 def facts_of(config: Mapping[str, Any]) -> GgufFacts | None:
-    """The facts of a stored GGUF model from its config; None for any other model. Raises ModelRefused where they are
-    damaged."""
+    """The GGUF facts in a stored config; None for other formats. Raises ModelRefused if they are damaged."""
     section = config.get(SECTION)
     if section is None:
         return None

@@ -1,12 +1,11 @@
 """Turns a GGUF into a checkpoint folder: bf16 safetensors, ``config.json``, tokenizer and chat template.
 
-Owns dequantising (with the ``gguf`` package, imported only when called), one tensor in memory at a time. Whatever can be refused
-is refused before the first tensor is written. transformers' own GGUF loader needs accelerate and refuses to save what it loaded,
-so it is not used.
+Dequantises one tensor at a time with the ``gguf`` package, imported lazily. All checks run before the first tensor is written.
+transformers' GGUF loader is not used: it needs accelerate and refuses to save what it loaded.
 
-Invariant: the output is a function of the input's bytes alone, the same on every device, because the model's digest is made
-of it: float32 dequantisation, rounding to nearest even, sorted JSON, tensors in the GGUF's order of layers.
-Errors: ModelRefused naming the tensor or key; OSError from the disk.
+Invariant: the output depends only on the input's bytes, because it determines the model's digest. Hence float32 dequantisation,
+rounding to nearest even, sorted JSON, and tensors in layer order. Errors: ModelRefused naming the architecture, tensor or key;
+OSError from the disk.
 """
 
 from __future__ import annotations
@@ -30,11 +29,6 @@ from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 
 # --- names and layouts ------------------------------------------------------------------------------------------------
-# How a GGUF names and stores an architecture, and what the same model is called in a Hugging Face checkpoint.
-#
-# Owns: metadata -> ``config.json``; tensor names; which projections llama.cpp stores with permuted rows. Knows nothing of
-# files, quantisation or tokenizers. Errors: ModelRefused naming the architecture or the key.
-#
 # llama.cpp rotates adjacent pairs where transformers rotates halves, so its converter permutes the rows of ``attn_q`` and
 # ``attn_k`` of architecture ``llama`` (and of no other here): see `GgufLayout.permuted_heads`.
 
@@ -71,7 +65,7 @@ _LAYER_NAMES: Final = {
 }
 
 ROPE_FACTORS: Final = "rope_freqs.weight"
-"""A tensor that says how rotary frequencies are scaled; a Hugging Face checkpoint says it in the config."""
+"""The tensor of RoPE scaling factors. A Hugging Face checkpoint has the scaling in its config."""
 
 _ORIGINAL_CONTEXTS: Final = (8192, *(1 << power for power in range(8, 21) if power != 13))  # Meta's own first
 
@@ -180,7 +174,7 @@ class _Keys:
 
 
 def _refuse_variants(keys: _Keys) -> None:
-    """Variants of a known architecture that would load and answer wrongly."""
+    """Refuse variants of a known architecture that would load but answer wrongly."""
     if keys.get("expert_count"):
         raise ModelRefused(
             "GGUF with experts (MoE) cannot be converted; pull the model's safetensors checkpoint instead"
@@ -195,8 +189,8 @@ def _refuse_variants(keys: _Keys) -> None:
 def _llama3_scaling(factors: Sequence[float], theta: float) -> Json:
     """The ``rope_scaling`` of Llama 3.1 and later that gives these factors.
 
-    A GGUF has only the result: what each rotary frequency is divided by. Frequencies whose wave is longer than the original
-    context are divided by ``factor``, those of less than a quarter of it by 1, and those in between by something in between.
+    A GGUF stores only each rotary frequency's divisor. It is ``factor`` for wavelengths above the original context, 1 for those
+    below a quarter of it, and interpolated in between.
     """
     waves = [2 * math.pi * theta ** (place / len(factors)) for place in range(len(factors))]
     for context in _ORIGINAL_CONTEXTS if min(factors) > 0 else ():
@@ -244,9 +238,8 @@ def convert_gguf(
     reserve: Callable[[int, int], bool] = lambda _total, _largest: False,
     begin: Callable[[], None] = lambda: None,
 ) -> dict[str, str]:
-    """Write the model in ``source`` (any part of a split one) into the existing, empty folder ``target``; the SHA-256 of each
-    tensor. ``reserve`` is told the bytes first. ``begin`` is called when config and tokenizer are there, before the
-    weights."""
+    """Convert ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
+    ``reserve`` is called first with the size. ``begin`` is called after config and tokenizer, before the weights."""
     model = open_gguf(source)
     factors = [tensor.values().tolist() for tensor in model.tensors if tensor.name == ROPE_FACTORS]
     layout = read_layout(
@@ -256,7 +249,7 @@ def convert_gguf(
     plans = sorted(_plans(model, layout), key=lambda plan: _reading_order(plan.name))
     total = sum(plan.size_bytes for plan in plans)
     reserve(total, total)
-    write_small_files(target, layout.config, tokenizer_files(model.metadata), indent=2)  # the digest hangs on it
+    write_small_files(target, layout.config, tokenizer_files(model.metadata), indent=2)  # affects the digest
     begin()
     return write_safetensors(
         target / "model.safetensors",
@@ -297,7 +290,7 @@ def _refuse_unknown_types(model: Gguf) -> None:
 
 def _plans(model: Gguf, layout: GgufLayout) -> Iterator[TensorPlan]:
     for tensor in model.tensors:
-        if tensor.name == ROPE_FACTORS:  # it stands in the config
+        if tensor.name == ROPE_FACTORS:  # stored in the config
             continue
         shape, heads = tensor.shape, layout.permuted_heads(tensor.name)
         if heads is not None and shape[0] % (2 * heads):
@@ -330,7 +323,7 @@ def _bf16_bytes(tensor: GgufTensor, heads: int | None) -> tuple[bytes]:
 
 
 def _reading_order(name: str) -> tuple[int, int, str]:
-    """Embedding, then layer by layer, then norm and head: a shard's pages lie together in the file."""
+    """Sort key that keeps a shard's pages contiguous: embedding, layers, then norm and head."""
     parts = name.split(".")
     if parts[1:2] == ["layers"]:
         return (1, int(parts[2]), name)

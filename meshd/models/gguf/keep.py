@@ -42,10 +42,11 @@ def keep_gguf(
     reserve: Callable[[int, int], bool] = lambda _total, _largest: False,
     begin: Callable[[], None] = lambda: None,
 ) -> dict[str, str]:
-    """Write the model in ``source`` (any part of a split one) into the existing, empty folder ``target``; the SHA-256 of each
-    tensor. ``reserve`` is told the bytes first, and those of the largest file. If it returns True, ``source`` is cut off from its
-    end as it is copied: so the disk never has all of it twice. ``begin`` is called before the weights, when config and tokenizer
-    are there."""
+    """Copy ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
+
+    ``reserve`` is called first with the total size and the largest file's. If it returns True, ``source`` is truncated as it is
+    copied, so the disk never holds two full copies. ``begin`` is called after config and tokenizer, before the weights.
+    """
     model = open_gguf(source)
     layers = layer_count(model.metadata)
     placed = dict(stored_tensors(model))
@@ -92,7 +93,7 @@ def _cut_off(placed: Mapping[str, GgufTensor], copied: Container[str]) -> None:
 
 
 def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
-    """The tensors that lie in the store, by name: the two ends and the layers, without blocks that only draft."""
+    """The tensors to store, by name: both ends and the layers, without draft blocks."""
     layers = layer_count(model.metadata)
     for tensor in model.tensors:
         match = _LAYER.match(tensor.name)
@@ -140,7 +141,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
 
 
 def _quantisation(metadata: Mapping[str, Any]) -> str | None:
-    """The mixture of types that the file says it is, such as Q4_K_M; None where it says none that is known."""
+    """The file's declared quantisation, such as Q4_K_M; None if absent or unknown."""
     import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
 
     said = metadata.get("general.file_type")
@@ -150,7 +151,7 @@ def _quantisation(metadata: Mapping[str, Any]) -> str | None:
 
 
 def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
-    """Without these the library loads a stage all the same, and every row of it is wrong."""
+    """The shared tensors. Without them a stage still loads, but every row is wrong."""
     for tensor in model.tensors:
         if _LAYER.match(tensor.name) is None and tensor.name not in _ENDS:
             if not is_shared(tensor):
@@ -159,7 +160,7 @@ def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
 
 
 def is_shared(tensor: GgufTensor) -> bool:
-    """True for a small tensor of no layer, which stands in the config."""
+    """True for a small tensor outside the layers, which is stored in the config."""
     other = _LAYER.match(tensor.name) is None and tensor.name not in _ENDS
     return other and len(tensor.shape) == 1 and tensor.size_bytes <= _SHARED_CAP_BYTES
 

@@ -31,13 +31,13 @@ _KINDS: Final = (
     *("STRING", "ARRAY", "UINT64", "INT64", "FLOAT64"),
 )
 _FORMS: Final = dict(zip(_KINDS, "BbHhIif?--Qqd", strict=True))
-"""How `struct` reads a value of each kind, but for texts and arrays."""
+"""`struct` formats by value type, except strings and arrays."""
 
 
 @dataclass(frozen=True, slots=True)
 class GgufTensor:
-    """A tensor and where its bytes lie: ``[start, end)`` of ``file``. ``kind`` is its type as GGUF spells it, such as ``Q4_K``;
-    ``shape`` is row-major as in numpy (a GGUF has it reversed)."""
+    """A tensor and its byte range ``[start, end)`` in ``file``. ``kind`` is the GGUF type, such as ``Q4_K``. ``shape`` is
+    row-major as in numpy (GGUF reverses it)."""
 
     name: str
     kind: str
@@ -51,7 +51,7 @@ class GgufTensor:
         return self.end - self.start
 
     def pieces(self) -> Iterator[bytes]:
-        """Its bytes as the file has them now: `open_gguf` needs the headers only, and the rest may come later."""
+        """Read the tensor's bytes lazily. `open_gguf` needs only headers, so the data may arrive later."""
         at = self.start
         with self.file.open("rb", buffering=0) as file:
             file.seek(at)
@@ -134,7 +134,7 @@ def _read(path: Path) -> Gguf:
 
 
 class _Header:
-    """What stands before the tensors. For what is cut off or cannot be, it raises ValueError, IndexError or struct.error."""
+    """GGUF header parser. Truncated or invalid input raises ValueError, IndexError or struct.error."""
 
     def __init__(self, data: mmap.mmap) -> None:
         self._data = data
@@ -157,7 +157,7 @@ class _Header:
             not all(type(value) is int for value in (alignment, *map(metadata.get, _SPLIT & metadata.keys())))
             or alignment < 1
         ):
-            raise ValueError("its alignment or its place among parts is no number")
+            raise ValueError("its alignment or its split position is not a number")
         begin = -(-self._at // alignment) * alignment
         tensors = tuple(
             GgufTensor(name, kind, shape, path, begin + offset, begin + offset + length)

@@ -1,8 +1,8 @@
 """Rebuilds ``tokenizer.json`` and ``tokenizer_config.json`` from a GGUF's metadata.
 
-Owns the mapping from llama.cpp's tokenizer models and pre-tokenizer names to the pipeline of the ``tokenizers`` library; writes
-plain JSON values and imports nothing of it. A pre-tokenizer that is not known is refused: a close one would give other
-ids for some prompts, which no checksum would notice. Errors: ModelRefused naming the key.
+Maps llama.cpp's tokenizer models and pre-tokenizer names to a ``tokenizers`` pipeline, as plain JSON and without importing that
+library. An unknown pre-tokenizer is refused: a similar one would give different ids for some prompts, and no checksum would catch
+that. Errors: ModelRefused naming the key.
 
 Sources: llama.cpp ``src/llama-vocab.cpp`` (regular expressions by name), transformers ``convert_slow_tokenizer.py``.
 """
@@ -43,7 +43,7 @@ _ENDS: Final = frozenset(
 _WORD: Final = r"[^\r\n\p{L}\p{N}]?\p{L}+"
 _SUFFIX: Final = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-_NOT_LOWER, _NOT_UPPER = r"[\p{L}\p{M}&&[^a-z]]", r"[\p{L}\p{M}&&[^A-Z]]"  # llama.cpp tells ASCII letters apart only
+_NOT_LOWER, _NOT_UPPER = r"[\p{L}\p{M}&&[^a-z]]", r"[\p{L}\p{M}&&[^A-Z]]"  # llama.cpp has case for ASCII only
 
 
 def _camel(upper: str, lower: str) -> tuple[str, str]:
@@ -71,8 +71,7 @@ def _sequence(*steps: Json) -> Json:
 
 @dataclass(frozen=True, slots=True)
 class PreTokenizer:
-    """What one of llama.cpp's names of pre-tokenizers stands for. ``in_library``: the steps as llama.cpp takes them, where they
-    are not quite those of the model's own tokenizer."""
+    """A pre-tokenizer that llama.cpp names. ``in_library`` has llama.cpp's steps if they differ from the model's own."""
 
     steps: Json
     ignore_merges: bool = False  # a word that is a token is that token, whatever the merges give
@@ -151,7 +150,7 @@ _NAMES: Final[Sequence[tuple[str, PreTokenizer]]] = (
 )
 
 PRE_TOKENIZERS: Final[Mapping[str, PreTokenizer]] = {name: kind for names, kind in _NAMES for name in names.split()}
-"""By llama.cpp's names, of which several mean the same. A file without a name is ``default`` there."""
+"""Keyed by llama.cpp's names, including aliases. llama.cpp treats a missing name as ``default``."""
 
 
 def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) -> tuple[Json, Json] | None:
@@ -187,7 +186,7 @@ def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) ->
         **(_in_library(metadata) if as_library and model == "gpt2" else {}),
         "post_processor": _bos_template(tokens, bos_id) if adds_bos and bos_id is not None else None,
     }
-    if as_library and re.search("phi-?3", str(metadata.get("general.name")), re.IGNORECASE):  # so llama.cpp knows it
+    if as_library and re.search("phi-?3", str(metadata.get("general.name")), re.IGNORECASE):  # as llama.cpp detects it
         for token in pipeline["added_tokens"]:
             token["rstrip"] = token["content"] not in ("<unk>", "<s>", "<|endoftext|>")
     return pipeline, _tokenizer_config(metadata, tokens, adds_bos=adds_bos)
@@ -196,7 +195,7 @@ def tokenizer_files(metadata: Mapping[str, Any], *, as_library: bool = False) ->
 def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Json:
     """``tokenizer_config.json`` for a vocabulary that `tokenizer_files` refuses. ``types`` are those of the GGUF's keys."""
     config = _tokenizer_config(metadata, _strings(metadata, "tokenizer.ggml.tokens"), adds_bos=False)
-    del config["add_bos_token"]  # the library knows
+    del config["add_bos_token"]  # the library decides
     keys = [key for key in metadata if key.startswith("tokenizer.ggml.") or key == "general.name"]
     return {**config, LIBRARY_KEY: {key: [types[key], metadata[key]] for key in keys}}
 
@@ -213,7 +212,7 @@ def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
 
 
 def adds_begin_token(metadata: Mapping[str, Any]) -> bool:
-    """True when raw text begins with the begin token: as the file says, else as llama.cpp does for its kind of tokenizer."""
+    """True if raw text starts with the BOS token: the file's setting, else llama.cpp's default for the tokenizer."""
     said = metadata.get("tokenizer.ggml.add_bos_token")
     if said is not None:
         return bool(said)
@@ -312,11 +311,8 @@ def _strings(metadata: Mapping[str, Any], key: str) -> list[str]:
 
 
 # --- SentencePiece ----------------------------------------------------------------------------------------------------
-# The SentencePiece-style tokenizer of a GGUF (llama.cpp's model ``llama``) as a BPE of the ``tokenizers`` library.
-#
-# Owns the recovery of merges: SentencePiece stores scores, the library wants an order of merges. Every way to split a piece
-# into two others is a merge, and the better its score the earlier it goes; this is what transformers does with the same files.
-# Pure; returns JSON values. Errors: ModelRefused naming the key.
+# llama.cpp's tokenizer model ``llama``, as BPE. SentencePiece stores scores, but ``tokenizers`` needs ordered merges. As in
+# transformers, every split of a piece into two others is a merge, best score first.
 
 _SPACE: Final = "\u2581"  # how SentencePiece writes a space
 
