@@ -37,7 +37,7 @@ _CODE = """def area(width, height):
 PROMPTS = {
     "list": f"The guests: {_NAMES}.\n\nThe same guests once more: {_NAMES}.\n\nThe same guests once more: Anna",
     "rename": f"{_CODE}\n{_CODE.replace('area', 'surface')}\n{_CODE.replace('area', 'extent')}\ndef space(width, height):",
-    "prose": "The old lighthouse supervisor walked down to the shore and",
+    "prose": "The old lighthouse keeper walked down to the shore and",
 }
 
 

@@ -36,7 +36,7 @@ PROMPTS = tuple(
         "Tell me of the sea.",
         "Count the stars:",
         "Once upon a time",
-        "The supervisor of the lighthouse said",
+        "The keeper of the lighthouse said",
     )
 )
 QUANTISATION = "Q4_K_M"

@@ -27,7 +27,7 @@ from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 
 # A text to continue: without a chat template a question may get an empty answer (half of the time with SmolLM2).
-PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse supervisor who"
+PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper who"
 
 
 @dataclass(frozen=True, slots=True)

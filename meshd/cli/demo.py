@@ -28,7 +28,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 MAX_CHAOS_S: Final = 30 * 86400.0
 PATIENCE_S: Final = 300.0  # without any progress: a busy machine takes minutes to import torch four times
-DEFAULT_PROMPT = "Write a short story about a lighthouse supervisor who finds a message in a bottle."
+DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a message in a bottle."
 
 
 def demo(

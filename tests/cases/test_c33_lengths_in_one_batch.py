@@ -13,7 +13,7 @@ from meshd.cli.local_room import LocalRoom
 pytestmark = [pytest.mark.daemon, pytest.mark.model]
 REQUESTS = {
     "short": {"prompt": "One two three", "max_tokens": 16},
-    "long": {"prompt": "The lighthouse supervisor climbed the stairs. " * 8, "max_tokens": 4},
+    "long": {"prompt": "The lighthouse keeper climbed the stairs. " * 8, "max_tokens": 4},
     "middle": {"prompt": "Water boils at one hundred degrees, and ice melts at", "max_tokens": 12},
 }
 

@@ -12,7 +12,7 @@ from tests.rooms import FLAGS, PATIENCE_S
 
 pytestmark = pytest.mark.daemon
 
-PROMPT = "The lighthouse supervisor said"
+PROMPT = "The lighthouse keeper said"
 TOKENS = 12
 
 

@@ -17,7 +17,7 @@ PARIS = 7042
 ANSWER = 16
 STORY = (
     " Paris, a city on the Seine. Its museums hold paintings from many centuries, and its bridges are older than most of the"
-    " houses beside them. A lighthouse supervisor writes down the weather every evening before he climbs the stairs, and when the"
+    " houses beside them. A lighthouse keeper writes down the weather every evening before he climbs the stairs, and when the"
     " wind turns he counts the ships that come in, one after another, until the last of them has made fast. Nobody has asked"
     " him to do that."
 )

@@ -309,7 +309,7 @@ async def ask(room: Room, wish: Wish, entry: Device) -> Attempt:
 
 def some_wish(number: int, rng: Random) -> Wish:
     """Short and long prompts, some with a common beginning, some sampled, some stateless."""
-    begin = rng.choice(["", "", "The lighthouse supervisor said to the sea, that night and every other night: "])
+    begin = rng.choice(["", "", "The lighthouse keeper said to the sea, that night and every other night: "])
     prompt = begin + "".join(rng.choice("abcdefgh ") for _ in range(rng.choice([1, 8, 20])))
     return Wish(
         number,
