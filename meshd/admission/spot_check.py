@@ -20,7 +20,7 @@ import trio
 from meshd.admission.messages import ROWS_CAP, SpotAnswer, SpotRows
 from meshd.admission.qspec import agree, odd_one_out
 from meshd.directory import Directory, Member
-from meshd.dtypes import wire_dtype
+from meshd.dtypes import WIRE_BYTES, wire_dtype
 from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
 from meshd.links.interface import Links
@@ -118,7 +118,7 @@ class SpotChecker:
         dtype = member.advert.offer.dtype or (engine.info.dtype if engine else "")
         wire = wire_dtype(dtype)
         row_bytes = len(rows[0]) // n
-        width = row_bytes // 4 if wire == "fp32" else row_bytes if wire == "hash" else row_bytes // 2
+        width = row_bytes // WIRE_BYTES.get(wire, 1)
         tails = [part[row_bytes:] for part in rows]
         if len(tails) == 2:
             return None if agree(tails[0], tails[1], n - 1, width, dtype=dtype, wire_dtype=wire) else 1

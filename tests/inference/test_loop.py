@@ -29,7 +29,7 @@ from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.sessions import SILENT_S
-from meshd.inference.worker.stage import Item
+from meshd.inference.worker.stage import Item, residual_untrusted
 from meshd.links.codec import (
     convert_untrusted,
 )
@@ -501,3 +501,8 @@ def test_running_ahead_changes_no_answer(steps):
         else:
             for bench in (plain, ahead):
                 bench.ask(messages.DropSession(session).message())
+
+
+def test_infinite_half_precision_rows_are_refused() -> None:
+    with pytest.raises(BadTensor):
+        residual_untrusted(struct.pack("<2e", 1.0, float("inf")), 1, 2, "fp16")

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import importlib
 import operator
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -87,7 +88,7 @@ class _Finder(MetaPathFinder):
 
 def install() -> None:
     """Use stubs for later imports in this process. Modules already imported are unchanged."""
-    if _FINDER not in sys.meta_path:
+    if _FINDER not in sys.meta_path and not os.environ.get("MESHD_FULL_TORCH"):
         sys.meta_path.insert(0, _FINDER)
 
 
@@ -100,7 +101,7 @@ def _undistribute() -> None:
 @contextmanager
 def without_algebra() -> Iterator[None]:
     """Hide the algebra system from torch within this context, where no number is symbolic."""
-    if _ALGEBRA in sys.modules:
+    if _ALGEBRA in sys.modules or _FINDER not in sys.meta_path:
         yield
         return
     sys.modules[_ALGEBRA] = _StandIn(_ALGEBRA, {"Basic": type("Basic", (), {})})

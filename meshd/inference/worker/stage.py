@@ -139,7 +139,7 @@ def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
         raise BadTensor(f"{n} token ids take {4 * n} bytes, not {len(body)}")
     ids = np.frombuffer(body, dtype="<i4").astype(np.int64)
     if n and not 0 <= int(ids.min()) <= int(ids.max()) < vocab_size:
-        raise BadTensor(f"a token id outside 0..{vocab_size}")
+        raise BadTensor(f"a token id outside 0..{vocab_size - 1}")
     return ids
 
 
@@ -156,4 +156,6 @@ def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Arr
 
 
 def _largest(rows: Array) -> Any:
-    return (rows & ~_SIGN).max() if rows.dtype == np.uint16 else np.abs(rows).max()
+    return (
+        (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())
+    )  # in fp16, LARGEST is infinite
