@@ -200,7 +200,9 @@ class GossipCore:
         """Handle a clone of a member that answers elsewhere: send it that member's advert."""
         self._enter(now)
         record = self._room.records.get(node_id)
-        if record is not None:
+        # Rate-limited: two nodes that take each other for clones would answer each other's answers.
+        if record is not None and now >= record.doubled_at + self.settings.period_s / 4:
+            record.doubled_at = now
             self._requests.give([node_id], source, now)
             self._refutation.doubled(record, source, now)
         return self._done(now)

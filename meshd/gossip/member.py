@@ -168,6 +168,7 @@ class Record:
     health_body: bytes = b""
     told_at: float = -1e9  # when we last sent it its accusation
     asked_at: float = -1e9  # when we last pulled its statement
+    doubled_at: float = -1e9  # when we last answered a clone of it
     conflict_due: float = -1e9  # when to log that two devices run with its key, if both still do
     shown: tuple[int, Rank] | None = None  # epoch and rank of the last event about it
     _flaps: float = 0.0

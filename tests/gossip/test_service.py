@@ -26,7 +26,8 @@ from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.identity.node_key import Identity, NodeKey
 from meshd.links.handshake import LinkTls
 from meshd.links.pool import LinkPool, listen
-from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus
+from meshd.node.health import HealthSampler
+from meshd.vocabulary import Advert, Endpoint, NodeId, NodeStatus
 
 RING = KeyRing((MeshKey(b"m" * 32),))
 LOOPBACK = Endpoint("127.0.0.1", 0)
@@ -71,7 +72,7 @@ class Device:
         pool = LinkPool(
             self.node_id,
             security=LinkTls(self.key, RING),
-            say_hello=dict,
+            say_hello=lambda: {"boot": boot},
             on_hello=lambda *_: None,
             addresses=lambda node: self.service.addresses_of(node),  # noqa: PLW0108  # made below
             on_lost=lambda *_: None,
@@ -148,7 +149,7 @@ def test_devices_find_each_other_and_notice_a_death_and_a_return() -> None:
     async def main() -> None:
         a, b, c = devices = [Device(name) for name in "abc"]
         async with room(*devices) as nursery:
-            b.service.set_health(Health(ram_total_mb=8))
+            nursery.start_soon(HealthSampler(b.service.set_health).run)
             await a.until(lambda: a.members[b.node_id].health.ram_total_mb > 0)
             await a.until_hears(b)
             b.scope.cancel()
@@ -358,5 +359,16 @@ def test_any_discovery_channel_leads_to_a_member() -> None:
             await start(nursery, b, (), options=GossipOptions(channels={"pigeon": Channel()}))
             await b.until_sees(a, NodeStatus.ALIVE)
         assert (b.members[a.node_id].via, announced) == ("pigeon", [(b.endpoint,)])
+
+    trio.run(main)
+
+
+def test_nodes_that_take_each_other_for_clones_cause_no_storm() -> None:
+    async def main() -> None:
+        a, b = Device("a"), Device("b")
+        async with room(a, b):
+            now = trio.current_time()
+            answers = [a.service._core.doubled(b.node_id, b.endpoint, now) for _ in range(20)]
+        assert sum(map(bool, answers)) == 1
 
     trio.run(main)
