@@ -22,7 +22,7 @@ from typing import Any, Final, NoReturn
 import platformdirs
 
 from meshd import user_text
-from meshd.dtypes import TORCH
+from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
 from meshd.models.names import without_host
 from meshd.vocabulary import Endpoint, LayerRange, is_model_name, is_node_name
@@ -132,9 +132,9 @@ def _model(text: str) -> str:
             f"{text!r} is not a model name; a folder or a .gguf is pulled first (meshd pull), which prints its name"
         )
     base, variant, dtype = text.partition("@")
-    if variant and dtype.lower() not in TORCH:
+    if variant and dtype.lower() not in SAFETENSORS:
         raise ValueError(
-            f"{text!r}: {dtype!r} is not one of {', '.join(TORCH)}; a revision is pulled first (meshd pull {text}), "
+            f"{text!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}; a revision is pulled first (meshd pull {text}), "
             f"and started as {base}"
         )
     return f"{base}{variant}{dtype.lower()}"
@@ -298,7 +298,7 @@ class Config:
         "where the layers of a GGUF model run (auto: on a GPU if there is one)",
     )
     dtype: str = _option(
-        _choice("auto", *TORCH),
+        _choice("auto", *SAFETENSORS),
         "auto",
         "auto|bf16|fp16|fp32|int8",
         "arithmetic (auto: the checkpoint's)",

@@ -31,7 +31,7 @@ class Dtype:
 WIRE_BYTES: Final[Mapping[str, int]] = {"bf16": 2, "fp16": 2, "fp32": 4}
 """The dtypes that rows travel in, and the size of a value."""
 
-TORCH: Final[Mapping[str, Dtype]] = {
+SAFETENSORS: Final[Mapping[str, Dtype]] = {
     "bf16": Dtype("torch", "bf16", 2, 0.04),
     "fp16": Dtype("torch", "fp16", 2, 0.02),
     "fp32": Dtype("torch", "fp32", 4, 0.01),
@@ -64,13 +64,13 @@ GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
 )
 """GGUF tensor types, in GGUF's spelling. A model's dtype is that of most of its bytes."""
 
-DTYPES: Final[Mapping[str, Dtype]] = {**TORCH, **GGUF, "hash": Dtype("hash", "hash", 1, 0.0)}
+DTYPES: Final[Mapping[str, Dtype]] = {**SAFETENSORS, **GGUF, "hash": Dtype("hash", "hash", 1, 0.0)}
 """Every dtype. Rows of the rehearsal model (``hash``) are digests: equal or wrong."""
 
 
 def file_format(dtype: str) -> str | None:
     """The format of the files that a model of this dtype is computed from; None where it has none."""
-    return "gguf" if dtype in GGUF else "safetensors" if dtype in TORCH else None
+    return "gguf" if dtype in GGUF else "safetensors" if dtype in SAFETENSORS else None
 
 
 def wire_dtype(dtype: str) -> str:

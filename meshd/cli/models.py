@@ -14,7 +14,7 @@ from rich.table import Table
 
 from meshd.cli.common import Json, StateDir, bars, console, model_name, state_dir
 from meshd.config import layer_range
-from meshd.dtypes import TORCH, file_format
+from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election import service
 from meshd.errors import LocalError, MeshdError
 from meshd.identity.state_folder import holder_of
@@ -105,7 +105,7 @@ def remove(
 
 def _server_of(model: StoredModel, state: Path) -> str | None:
     """Return the pid of the node in ``state`` if it serves the model in any dtype."""
-    dtypes = TORCH if model.spec.dtype in TORCH else (model.spec.dtype,)
+    dtypes = SAFETENSORS if model.spec.dtype in SAFETENSORS else (model.spec.dtype,)
     held = any(service.read_last_range(state, as_dtype(model.spec, dtype).digest) for dtype in dtypes)
     return holder_of(state) if held else None
 
@@ -139,7 +139,7 @@ def _pull(name: str, store: ModelStore, layers: LayerRange | None = None) -> Sto
     elif layers is None and not model.qspec.is_file():
         missing = engine_of(model.spec.dtype).missing(model.spec.dtype)
         _warn(f"no qspec, as {missing}; neighbours that have a qspec share it")
-    if (model.manifest.source.startswith("gguf:") or ":" in model.name) and model.spec.dtype in TORCH:
+    if (model.manifest.source.startswith("gguf:") or ":" in model.name) and model.spec.dtype in SAFETENSORS:
         _warn(
             "the GGUF was widened to 16 bits. To keep it as small as its file, install llama.cpp's package "
             "(pip install '.[gguf]' in the checkout) and pull it again"

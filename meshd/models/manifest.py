@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
-from meshd.dtypes import GGUF, TORCH, WIRE_BYTES
+from meshd.dtypes import GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, is_plain_file_name, parse_json_untrusted, read_capped
 from meshd.vocabulary import ModelSpec
@@ -92,9 +92,9 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
     """
     if dtype == spec.dtype:
         return spec
-    if dtype not in TORCH:
-        raise ModelRefused(f"{dtype!r} is not a dtype; there are {', '.join(TORCH)}")
-    if spec.dtype not in TORCH:
+    if dtype not in SAFETENSORS:
+        raise ModelRefused(f"{dtype!r} is not a dtype; there are {', '.join(SAFETENSORS)}")
+    if spec.dtype not in SAFETENSORS:
         raise ModelRefused(f"{spec.name} is a GGUF: it is computed as it is stored ({spec.dtype})")
     name = f"{spec.name}@{dtype}"
     digest = hashlib.sha256(f"{spec.digest}@{dtype}".encode()).hexdigest()[:DIGEST_CHARS]
@@ -102,7 +102,7 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
         halves = 4 if spec.dtype == "fp32" else 2
         layers = tuple(-(-size // halves) + size // 64 for size in spec.layer_bytes)
         return replace(spec, name=name, digest=digest, dtype=dtype, layer_bytes=layers)
-    up, down = WIRE_BYTES[dtype], WIRE_BYTES[spec.dtype]
+    up, down = WIRE_BYTES[SAFETENSORS[dtype].wire], WIRE_BYTES[spec.dtype]
 
     def scaled(size: int) -> int:
         return -(-size * up // down)
@@ -176,7 +176,7 @@ def _spec(value: Mapping[str, Any]) -> ModelSpec:
     )
     lists = {key: tuple(_natural(item) for item in value[key]) for key in ("layer_bytes", "eos_ids")}
     bos = value["bos_id"]
-    if value["dtype"] not in TORCH and value["dtype"] not in GGUF:
+    if value["dtype"] not in SAFETENSORS and value["dtype"] not in GGUF:
         raise ValueError(f"{value['dtype']!r} is not a dtype")
     if not isinstance(value["tied"], bool) or len(lists["layer_bytes"]) != value["num_layers"]:
         raise ValueError("spec disagrees with itself")

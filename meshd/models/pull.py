@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd import user_text
-from meshd.dtypes import TORCH
+from meshd.dtypes import SAFETENSORS
 from meshd.errors import ModelRefused, StoreFull, UsageError
 from meshd.models import builtin
 from meshd.models.checkpoint import INDEX_FILE, JSON_CAP_BYTES, SINGLE_FILE, read_capped, refuse_not_finite, write_index
@@ -51,7 +51,7 @@ Record = Callable[[Path], None]
 
 _LOCK_WAIT_S: Final = 6 * 3600.0
 _CACHED: Final = "models--"
-_DTYPE: Final = re.compile("|".join(TORCH))
+_DTYPE: Final = re.compile("|".join(SAFETENSORS))
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}")
 _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 _COPY_BYTES: Final = 4 << 20
@@ -326,7 +326,7 @@ def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source
     if model is None:
         return None, source
     if source.kind == "hub":
-        if source.tag and source.quantised and model.spec.dtype in TORCH:
+        if source.tag and source.quantised and model.spec.dtype in SAFETENSORS:
             return None, source  # it was converted before llama.cpp was installed
         if not source.revision:
             source = replace(source, revision=model.manifest.revision)

@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from meshd.dtypes import GGUF, TORCH
+from meshd.dtypes import GGUF, SAFETENSORS
 from meshd.errors import ModelNotFound, ModelRefused, StateError, StoreFull
 from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
 from meshd.models.digest import TensorHashes
@@ -140,7 +140,7 @@ class ModelStore:
         model = self._read(base)
         if model is None or not dtype:
             return model
-        if dtype not in TORCH or model.spec.dtype not in TORCH:
+        if dtype not in SAFETENSORS or model.spec.dtype not in SAFETENSORS:
             return None
         return replace(model, name=name, spec=replace(as_dtype(model.spec, dtype), name=name))
 
@@ -152,8 +152,8 @@ class ModelStore:
         if not is_model_name(name):
             raise ModelNotFound(f"{name[:200]!r} is not a model name")
         base, _, dtype = name.partition("@")
-        if dtype and dtype.lower() not in TORCH:
-            raise ModelNotFound(f"no model {name!r}: {dtype!r} is not one of {', '.join(TORCH)}")
+        if dtype and dtype.lower() not in SAFETENSORS:
+            raise ModelNotFound(f"no model {name!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}")
         hint = nearest_model(base, self._registry()) or f": 'meshd pull {base}' fetches it"
         raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
 
@@ -162,7 +162,7 @@ class ModelStore:
         for model in self.models():
             if model.spec.digest == digest:
                 return model
-            for dtype in TORCH if model.spec.dtype in TORCH else ():
+            for dtype in SAFETENSORS if model.spec.dtype in SAFETENSORS else ():
                 if as_dtype(model.spec, dtype).digest == digest:
                     return self.find(f"{model.name}@{dtype}")
         return None

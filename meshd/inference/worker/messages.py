@@ -54,15 +54,15 @@ class Loaded(Packed, frozen=True):
     KIND = "loaded"
 
     dtype: str
-    arith: str
-    deterministic: bool
+    arith: str  # names the arithmetic: stages with the same name give the same bits
+    deterministic: bool  # a row's bits do not depend on its batch
     hidden_size: int
     vocab_size: int
-    layer_ms_1: float
-    layer_ms_64: float
-    private_bytes: int
+    layer_ms_1: float  # measured for one layer and one row
+    layer_ms_64: float  # and for 64 rows of a prompt
+    private_bytes: int  # weights that were copied instead of mapped
     warnings: tuple[str, ...]
-    rewinds: bool = True
+    rewinds: bool = True  # a session can be truncated at any position
 
 
 class LoadProgress(Packed, frozen=True):
