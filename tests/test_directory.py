@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from meshd.directory import Member, Roster
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
+from tests.fakes.adverts import advert_with
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")
 WHOLE = LayerRange(0, 4)
@@ -15,7 +14,7 @@ def advert(node: NodeId, name: str = "n", **more: object) -> Advert:
     base = Advert(
         node, name, 1, 0, (Endpoint("127.0.0.1", 1),), offers=(Offer(digest="d", num_layers=4, layers=WHOLE),)
     )
-    return replace(base, **more)  # type: ignore[arg-type]  # test shorthand
+    return advert_with(base, **more)
 
 
 def test_version_moves_with_routes_and_not_with_health() -> None:
@@ -60,7 +59,7 @@ def test_nothing_is_built_on_who_is_barred() -> None:
 
 def test_this_node_counts_once_it_has_proven_itself() -> None:
     roster = Roster(ME)
-    roster.set_self(advert(ME))
+    roster.set_self(advert(ME, layers=None))
     assert not roster.build().holders("d")
     roster.set_self(advert(ME))
     assert roster.build().holders("d")

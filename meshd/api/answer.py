@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from typing import Any
 
 import trio
+from msgspec import Struct
 
 from meshd.api.message import Headers
 from meshd.chain.request import (
@@ -36,8 +36,7 @@ from meshd.vocabulary import SessionId
 _REPORT_S = 1.0  # how long a stopped answer waits for its report
 
 
-@dataclass(frozen=True, slots=True)
-class TextDelta:
+class TextDelta(Struct, frozen=True):
     """New tokens and the text that became certain with them. The two need not belong together."""
 
     choices: tuple[Choice, ...]

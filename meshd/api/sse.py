@@ -153,9 +153,15 @@ class _Beating:
             self._spoke()
 
     async def send(self, data: bytes) -> None:
-        async with self._lock:
+        try:
+            self._lock.acquire_nowait()  # saves a turn of the scheduler for each token
+        except trio.WouldBlock:
+            await self._lock.acquire()
+        try:
             await self._writer.send(data)
             self._spoke()
+        finally:
+            self._lock.release()
 
     def _spoke(self) -> None:
         self._due = trio.current_time() + self._every_s

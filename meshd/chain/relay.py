@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import trio
+from msgspec import Struct
 
 from meshd.chain.effects import Begin, Compute, Forget, HopEffect, ReadLog, Send
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
@@ -23,6 +24,11 @@ from meshd.vocabulary import NodeId, SessionId
 
 TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
+
+
+class _Stepped(Struct):
+    run: Run
+    result: Ran | MeshdError
 
 
 class Relay:
@@ -42,7 +48,7 @@ class Relay:
         self._forgotten = forgotten
         self._hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # cancel callbacks of pending engine calls
-        self._effects: deque[HopEffect] = deque()
+        self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False
         self._busy = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -111,7 +117,7 @@ class Relay:
             self._hops.entry_gone(node, trio.current_time())
         self._carry(self._hops.unreachable(session, node, why, attempt))
 
-    def _carry(self, effects: Iterable[HopEffect]) -> None:
+    def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
         """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
         self._effects += effects
         if self._carrying:
@@ -123,7 +129,7 @@ class Relay:
         finally:
             self._carrying = False
 
-    def _carry_out(self, effect: HopEffect) -> None:
+    def _carry_out(self, effect: HopEffect | _Stepped) -> None:
         if self._streams is None or self._nursery is None:
             return
         match effect:
@@ -131,6 +137,8 @@ class Relay:
                 self._streams.send(effect.to, effect.message, effect.via)
             case Compute():
                 self._submit(effect)
+            case _Stepped():
+                self.steps.emit(effect.run, effect.result)
             case Begin() | ReadLog():
                 # Register now: the session may end before the task starts.
                 scope = trio.CancelScope()
@@ -149,12 +157,12 @@ class Relay:
 
         def settle(result: Ran | MeshdError) -> None:
             settled.append(result)
-            self.steps.emit(job.run, result)
             for stop in running:
                 self._forget_stop(job.session, stop)
             outcome = result if isinstance(result, Ran) else _trouble(result)
             if self._streams is not None:
                 self._streams.at_once(lambda: self._carry(self._hops.settle(job, outcome, trio.current_time())))
+            self._carry([_Stepped(job.run, result)])  # observers have their turn once the rows are on their way
 
         stop = engine.submit(job.run, settle)
         if not settled:

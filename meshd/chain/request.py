@@ -11,6 +11,8 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from msgspec import Struct
+
 from meshd.inference.engine import Choice, Sampling
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
@@ -90,8 +92,7 @@ class Started:
     routing: RouteUse | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Tokens:
+class Tokens(Struct, frozen=True):
     """New tokens in order. An end token is included (the API leaves it out of text)."""
 
     choices: tuple[Choice, ...]

@@ -19,7 +19,7 @@ from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import ROW_BYTES, HashEngine, HashStage, HashState
 from meshd.models.hash_model import HashModel
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
+from meshd.vocabulary import Advert, Capability, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeNet
 
 MODEL = HashModel(12)
@@ -158,7 +158,7 @@ class Room:
         present = [n for n in self.nodes if n.entered]
         roster.set_peers([Member(n.advert(), self.states.get(n.node_id, NodeStatus.ALIVE)) for n in present])
         me = next(n for n in self.nodes if n.node_id == roster.self_id)
-        roster.set_self(me.advert(), Health(), proven=True)
+        roster.set_self(me.advert())
         roster.build()
 
     @asynccontextmanager

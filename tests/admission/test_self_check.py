@@ -80,10 +80,7 @@ def test_a_broken_engine_is_closed_and_said(tmp_path: Path) -> None:
 def test_an_engine_that_hangs_is_closed_and_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node(tmp_path)
 
-    async def hang(*_: object) -> None:
-        await trio.sleep_forever()
-
-    monkeypatch.setattr(HashEngine, "run", hang)
+    monkeypatch.setattr(HashEngine, "submit", lambda *_: lambda: None)
 
     async def scenario() -> None:
         with pytest.raises(EngineFailed, match="did not answer this node's own probe in 60 s"):

@@ -19,16 +19,19 @@ PROMPT = tuple(i % 251 for i in range(CHUNKS * CHUNK_ROWS))
 
 def test_stages_compute_different_chunks_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
     times: dict[tuple[int, int], tuple[float, float]] = {}  # (stage, chunk) -> begin, end
-    compute = HashEngine.run
+    submit = HashEngine.submit
 
-    async def recorded(engine: HashEngine, asked: Run) -> Ran:
+    def recorded(engine: HashEngine, asked: Run, settle):
         began = trio.current_time()
-        ran = await compute(engine, asked)
-        if asked.start < len(PROMPT):
-            times[asked.layers.start // 4, asked.start // CHUNK_ROWS] = began, trio.current_time()
-        return ran
 
-    monkeypatch.setattr(HashEngine, "run", recorded)
+        def settled(ran: Ran) -> None:
+            if asked.start < len(PROMPT):
+                times[asked.layers.start // 4, asked.start // CHUNK_ROWS] = began, trio.current_time()
+            settle(ran)
+
+        return submit(engine, asked, settled)
+
+    monkeypatch.setattr(HashEngine, "submit", recorded)
 
     async def main() -> None:
         async with open_room() as room:

@@ -104,7 +104,7 @@ def test_encodes_chats_and_decodes(tmp_path: Path) -> None:
             with pytest.raises(EngineFailed, match="decode"):
                 await text.decode([-1])
             with pytest.raises(CallerError, match="handed"):
-                await text.chat([{"role": "user", "content": {1, 2}}])
+                await text.chat([{"role": "user", "content": object()}])
             with pytest.raises(CallerError, match="handed"):
                 await text.encode("\ud800")
         with pytest.raises(EngineFailed, match="stopped"):

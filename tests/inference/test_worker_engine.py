@@ -177,7 +177,6 @@ def test_runs_without_a_task_are_answered_refused_withdrawn_and_fail_with_the_wo
             assert "withdrawn" not in told
             submit("late", "a")
             assert isinstance(told["late"], EngineFailed)
-            assert "late" not in told
 
     within(scenario)
 

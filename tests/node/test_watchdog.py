@@ -20,16 +20,16 @@ from tests.rooms import FLAGS, PATIENCE_S, noise, until
 # Runs in the daemon before anything of ours: its first start stops the loop as soon as the node is ready.
 STUCK_ONCE = """
 import os, pathlib, time
-from meshd.node import notify, watchdog
+from meshd.node import systemd, watchdog
 watchdog.LOOK_S, watchdog.LIMIT = 0.05, 40
-send = notify.Notifier.send
+send = systemd.Notifier.send
 def stuck_once(self, **fields):
     send(self, **fields)
     been = pathlib.Path(os.environ["BEEN_STUCK"])
     if "READY" in fields and not been.exists():
         been.touch()
         time.sleep(10**6)
-notify.Notifier.send = stuck_once
+systemd.Notifier.send = stuck_once
 """
 
 

@@ -35,7 +35,7 @@ class Neighbour:
         assert bulk
         self._pieces = [
             FilePiece(index, at, bytes(min(PIECE_BYTES, SIZE - at))).message()
-            for index, (_, offset) in enumerate(PartsRequest.read_untrusted(question))
+            for index, (_, offset) in enumerate(PartsRequest.read_untrusted(question).parts)
             for at in range(offset, SIZE, PIECE_BYTES)
         ]
         return self
