@@ -319,6 +319,10 @@ class Config:
         _megabytes, None, "N", "prefix cache size, 0 = off (default: part of the KV reserve)"
     )
     prefix_cache_ttl: float = _option(_seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
+    copies: bool = _option(_bool, True, "", "copy the state of running answers to a replica, so a failover is quick")
+    copy_mbit: float | None = _option(
+        _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
+    )
     drain_battery: int = _option(
         _whole(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
     )

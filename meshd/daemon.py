@@ -22,6 +22,8 @@ from meshd.api.app import App
 from meshd.api.server import HttpServer
 from meshd.chain.service import ChainService
 from meshd.config import Config, load
+from meshd.copies.service import CopyService
+from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError
 from meshd.eventlog import EventLog, takes
@@ -117,7 +119,7 @@ class Daemon:
     ) -> None:
         self.config, self.nursery = config, nursery
         self.stopping = False  # a stop signal arrived
-        self.store, served = ModelStore.under(config.state), ServedModel()
+        self.store, served = ModelStore.under(config.state), ServedModel(copies=config.copies)
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
             weight_alpha=config.route_weight_alpha,
@@ -134,9 +136,6 @@ class Daemon:
         self.admission = AdmissionService(
             *common, served=served, store=self.store, fetcher=fetcher, enabled=config.admit
         )
-        self.serving = ServingService(
-            *common, config=config, epoch=identity.epoch, served=served, fetcher=fetcher, admission=self.admission
-        )
         self.chain = ChainService(
             *common,
             served=served,
@@ -144,6 +143,17 @@ class Daemon:
             max_requests=config.max_sessions,
             max_relayed=config.max_sessions,
             max_computing=config.batch + config.max_queue,
+        )
+        copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
+        self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying)
+        self.serving = ServingService(
+            *common,
+            config=config,
+            epoch=identity.epoch,
+            served=served,
+            fetcher=fetcher,
+            admission=self.admission,
+            hand_over=self.copies.hand_over,
         )
         instruments = Instruments()
         self.node = ThisNode(
@@ -154,6 +164,7 @@ class Daemon:
             serving=self.serving,
             admission=self.admission,
             chain=self.chain,
+            copies=self.copies,
             planner=self.planner,
             registry=instruments.registry,
         )
@@ -169,6 +180,7 @@ class Daemon:
         # Inbound streams are dispatched on the kind of their first message, up to the first dot.
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
+            "copy": self.copies.serve,
             "election": self.serving.serve,
             "gossip": self.network.gossip.serve,
             "http": partial(forward.take_over, self.app),
@@ -189,6 +201,7 @@ class Daemon:
         await nursery.start(self.server.run)
         self.node.start(nursery, self.app)
         nursery.start_soon(self.admission.run)
+        nursery.start_soon(self.copies.run)
         nursery.start_soon(self.serving.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)
         nursery.start_soon(notifier.run, self.node.summary)

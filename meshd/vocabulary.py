@@ -177,6 +177,10 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         """True when every layer of ``other`` is held too."""
         return self.start <= other.start and other.end <= self.end
 
+    def overlaps(self, other: LayerRange) -> bool:
+        """True when the two have a layer in common."""
+        return self.start < other.end and other.start < self.end
+
     def __str__(self) -> str:
         return f"{self.start}..{self.end}"
 
@@ -237,6 +241,7 @@ class Offer:
     layers: LayerRange | None = None
     generation: int = 0
     loading: Loading | None = None
+    layout: str = ""  # the format of its KV copies; "": it neither sends nor keeps any
 
 
 NO_OFFER: Final = Offer()
@@ -289,6 +294,7 @@ class Health:
     on_ac: bool | None = None
     temp_c: float | None = None
     jammed: bool = False
+    copies_behind: int = 0  # positions of its running sessions that their standbys lack
 
     def json(self) -> dict[str, Any]:
         """The STATUS object of the HTTP interface: every field."""

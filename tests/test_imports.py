@@ -25,9 +25,10 @@ PURE = [
         "election.": "capacity assign claims rebalance elector plan",
         "admission.": "book messages qspec",
         "doctor.": "finding layers nodes network diagnosis",
-        "chain.": "messages session steps timing hop hops recovery request",
+        "chain.": "messages session steps timing hop hops recovery request transcript",
+        "copies.": "messages placement pacing catalog",
         "client.": "entries answer",
-        "inference.": "scheduler engine text.text text.detokenize",
+        "inference.": "copy_store scheduler engine text.text text.detokenize",
     }.items()
     for module in names.split()
 ]
@@ -61,6 +62,7 @@ ALLOWED = {
     "inference": {"links", "models"},
     "chain": {"links", "inference", "routing"} | SEAMS,
     "api": {"links", "chain", "inference", "routing", "models", "doctor"} | SEAMS,
+    "copies": {"links", "inference", "chain"} | SEAMS,
     "doctor": set(),
     "metrics": {"api", "chain", "gossip", "inference"},
     "sharing": {"links", "inference", "models"} | SEAMS,

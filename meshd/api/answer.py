@@ -234,6 +234,7 @@ def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> lis
             "reason": each.reason,
             "stall_ms": round(each.stall_ms, 1),
             "replayed_tokens": each.replayed_tokens,
+            "copied_tokens": each.copied_tokens,
             "exact": each.exact,
         }
         for each in recoveries

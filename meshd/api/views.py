@@ -383,7 +383,9 @@ def status_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, 
         "deterministic": facts.deterministic,
         "warnings": list(facts.warnings),
         "counters": {
-            **dict.fromkeys(("recoveries", "replayed_tokens", "hedges", "failovers", "rejected_datagrams"), 0),
+            **dict.fromkeys(
+                ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams"), 0
+            ),
             **facts.counters,
         },
     }

@@ -10,8 +10,9 @@ from msgspec import Struct
 from meshd.chain.messages import ChainMessage
 from meshd.chain.recovery import Swap
 from meshd.chain.request import Recovery
+from meshd.chain.transcript import Transcript
 from meshd.errors import MeshdError
-from meshd.inference.engine import Choice, Opening, Run
+from meshd.inference.engine import Choice, Opening, Restore, Run
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
@@ -39,6 +40,7 @@ class Begin(Struct, frozen=True):
     layers: LayerRange
     attempt: int
     opening: Opening
+    wanted: Transcript
 
 
 class ReadLog(Struct, frozen=True):
@@ -51,13 +53,22 @@ class ReadLog(Struct, frozen=True):
     end: int
 
 
+class TakeOver(Struct, frozen=True):
+    """Restore the session from its copy; settle with the outcome."""
+
+    session: SessionId
+    layers: LayerRange
+    ticket: int
+    restore: Restore
+
+
 class Forget(Struct, frozen=True):
     """The session is over here: drop the engine's state, stop its computations."""
 
     session: SessionId
 
 
-HopEffect = Send | Begin | Compute | ReadLog | Forget
+HopEffect = Send | Begin | Compute | ReadLog | TakeOver | Forget
 
 
 class Emit(Struct, frozen=True):

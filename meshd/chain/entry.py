@@ -26,6 +26,7 @@ from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
 from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided
+from meshd.chain.relay import StateSource
 from meshd.chain.request import (
     Closed,
     Event,
@@ -40,8 +41,9 @@ from meshd.chain.request import (
     Tokens,
 )
 from meshd.chain.session import PENDING_S, RETRY_S, Session
-from meshd.chain.steps import Unfinished
+from meshd.chain.steps import ASKED_TOKENS, Unfinished, pack_ids, tenant_key
 from meshd.chain.streams import SessionStreams
+from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
 from meshd.dtypes import chunk_rows_of
 from meshd.errors import (
@@ -182,6 +184,7 @@ class Entry:
         self._answers = 0
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
+        self.states: StateSource | None = None
         self._unfinished = Unfinished()
         self._pace = LoadingPace()
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
@@ -307,6 +310,12 @@ class Entry:
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
+        ids = [*request.prompt, *request.forced]
+        if self.states is not None and request.forced and not request.pinned and len(ids) >= ASKED_TOKENS:
+            # A resume goes where its state is.
+            wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids))
+            route = await self.states.route_to(answer.spec, wanted)
+            self._unfinished.keep(_prompt_hash(request, answer.spec), route)
         planned = await self._plan(answer, request)
         answer.started(planned)
         request = replace(request, deadline_s=answer.left_s())
@@ -513,6 +522,7 @@ class Entry:
         driven.answer.recoveries.append(recovery)
         self.counters["recoveries"] += 1
         self.counters["replayed_tokens"] += recovery.replayed_tokens
+        self.counters["copied_tokens"] += recovery.copied_tokens
         fields: dict[str, Any] = {
             "session": driven.core.session,
             "layers": recovery.layers.json(),
@@ -521,6 +531,7 @@ class Entry:
             "reason": recovery.reason,
             "stall_ms": round(recovery.stall_ms, 1),
             "replayed_tokens": recovery.replayed_tokens,
+            "copied_tokens": recovery.copied_tokens,
             "exact": recovery.exact,
         }
         self._parts.log.emit("recovered", **fields)

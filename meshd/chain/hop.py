@@ -28,11 +28,12 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Compute, ReadLog, Send
+from meshd.chain.effects import Compute, ReadLog, Send, TakeOver
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.messages import Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
-from meshd.inference.engine import Ran, Run
-from meshd.vocabulary import LayerRange, NodeId
+from meshd.chain.messages import MAX_STANDBYS, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
+from meshd.chain.transcript import Transcript
+from meshd.inference.engine import Ran, Restore, Run
+from meshd.vocabulary import LayerRange, NodeId, Route
 
 # --- held steps -------------------------------------------------------------------------------------------------------
 # Speculative decoding leaves rows whose tokens may be wrong. The next step truncates them, but a hop that missed it (replaced,
@@ -125,6 +126,12 @@ class HopSession:
         self.upstream = source  # fallback path for replies
         self.attempt = -1
         self.windows = False  # reported to the entry as `Trace.windows`
+        self.transcript = Transcript()
+        self.standbys: Route = ()  # where its copies are; the entry learns of each change
+        self.copy_ends = 0  # how many positions this node's own copy of the session has, until that was tried
+        self._announced: Route = ()
+        self._restoring: int | None = None  # the ticket of a `TakeOver`
+        self._copied = 0
         self._self = self_id
         self._held = HeldSteps()
         self._origin = step.plan.origin
@@ -147,9 +154,14 @@ class HopSession:
         return self._held.have
 
     @property
+    def final(self) -> int:
+        """The number of positions that are not drafts."""
+        return self._held.sure
+
+    @property
     def computing(self) -> bool:
         """True while the engine has a run of this hop."""
-        return self._running is not None
+        return self._running is not None or self._restoring is not None
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -200,7 +212,7 @@ class HopSession:
         if isinstance(running, _Queued) and running.step.key == key:
             phase = Phase.COMPUTING
         elif self._queue and self._queue[0].step.key == key:
-            phase = Phase.COMPUTING if running or self._fills else Phase.NEEDING if self._want else Phase.QUEUED
+            phase = Phase.COMPUTING if self.computing or self._fills else Phase.NEEDING if self._want else Phase.QUEUED
         elif any(item.step.key == key for item in self._queue):
             phase = Phase.QUEUED
         else:
@@ -226,6 +238,16 @@ class HopSession:
             self._queue.popleft()
             effects = self._pass_on(item, ran, now)
         return [*effects, *self._settle_owed(now), *self._go(now)]
+
+    def restored(self, ticket: int, have: int, now: float) -> list[Effect]:
+        """The engine has taken the session to ``have`` positions from its copy; 0: it could not. A `Need` fills the rest."""
+        if ticket != self._restoring:
+            return []
+        self._restoring = None
+        if have:
+            self._copied += max(0, have - self.have)
+            self._held.filled(have)
+        return [*self._settle_owed(now), *self._go(now)]
 
     def needs(self, ticket: int, have: int, now: float) -> list[Effect]:
         """The engine's state ended before the run's start."""
@@ -286,7 +308,7 @@ class HopSession:
         need, source = asked
         if len(self._owed) < MAX_OWED:
             self._owed.append((need, source))
-        if self._running:
+        if self.computing:
             return []  # its outcome shows where the log really ends
         self._held.lost(have)
         return self._settle_owed(now)
@@ -318,7 +340,7 @@ class HopSession:
         want = self._want
         if want is None or now < want.again_at:
             return []
-        if self._fills or self._running:
+        if self._fills or self.computing:
             want.again_at = now + want.wait_s
             return []
         want.wait_s *= 2
@@ -333,6 +355,7 @@ class HopSession:
 
     def _supersede(self, attempt: int) -> None:
         self.attempt = attempt
+        self._announced = ()
         self._queue.clear()
         self._fills.clear()
         self._owed.clear()
@@ -349,7 +372,7 @@ class HopSession:
 
     def _go(self, now: float) -> list[Effect]:
         """Start whatever can run."""
-        if self._running:
+        if self.computing:
             return []
         if self._fills:
             return [self._compute_fill(self._fills.popleft())]
@@ -361,7 +384,9 @@ class HopSession:
                 if self._want and self._want.key == item.step.key:
                     self._want = None
             elif not self._held.reaches(item.step):
-                if self._want is None:
+                if self._want is None and self.copy_ends > self.have:
+                    effects.append(self._take_over(item.step))
+                elif self._want is None:
                     effects += self._want_rows(item.step.key, item.source, item.step.plan.origin, item.step.start, now)
                 break
             elif item.step.n == 0:
@@ -371,6 +396,13 @@ class HopSession:
                 effects.append(self._compute_step(item))
                 break
         return effects
+
+    def _take_over(self, step: Step) -> TakeOver:
+        self._restoring, self.copy_ends = next(self._tickets), 0
+        ask = Restore(
+            self.session, self.layers, self.session, self.final, step.start, step.plan.prompt_len, step.reserve_tokens
+        )
+        return TakeOver(self.session, self.layers, self._restoring, ask)
 
     def _compute_step(self, item: _Queued) -> Compute:
         step, plan = item.step, item.step.plan
@@ -418,8 +450,14 @@ class HopSession:
     def _pass_on(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
         """Send the result to the next hop or, at the exit, to the entry."""
         step = item.step
-        trail = (*step.trail, Trace(ran.compute_ms, (now - item.arrived) * 1000.0, self._filled, self.windows))
-        self._filled = 0
+        news = self.standbys[:MAX_STANDBYS] if self.standbys != self._announced else ()
+        standbys, self._announced = tuple((hop.node_id, hop.layers) for hop in news), self.standbys
+        trail = (
+            *step.trail,
+            Trace(ran.compute_ms, (now - item.arrived) * 1000.0, self._filled, self.windows, self._copied, standbys),
+        )
+        if step.emit:  # the entry reads the counts from the reply that brings a token
+            self._filled = self._copied = 0
         if len(step.plan.route) == 1:
             reply = Reply(
                 step.session,

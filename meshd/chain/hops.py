@@ -7,7 +7,8 @@ revive a session. Times are monotonic seconds.
 A session is *abandoned* if its entry died or was silent for `QUIET_S`. A live entry sends a step or an `Ask` more often.
 Abandoned sessions are evicted on demand:
 
-1. A new request, which may be a retry, ends the sessions of dead entries. The engine then caches their prompts.
+1. A new request, which may be a retry, ends the sessions of dead entries, and the engine caches their prompts. Sessions
+   whose transcript has a part of the answer stay for a resume.
 2. When slots or engine memory run out, the session that was silent longest goes first.
 """
 
@@ -16,12 +17,12 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send
+from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.hop import HopSession
 from meshd.chain.messages import (
@@ -37,8 +38,11 @@ from meshd.chain.messages import (
     Phase,
     Progress,
     Step,
+    Transcribe,
 )
+from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Opening, Ran
+from meshd.signals import Signal
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
 SILENCE_S: Final = 60.0
@@ -79,6 +83,7 @@ class Kept(Struct, frozen=True):
     """The engine began the session with ``have`` positions."""
 
     have: int
+    foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
 
 
 Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
@@ -87,11 +92,12 @@ Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
 class _SessionHops:
     """One session at this node: its hops by range, and its expiry time."""
 
-    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned")
+    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "transcript")
 
     def __init__(self, entry: NodeId, now: float) -> None:
         self.entry = entry
         self.hear(now)
+        self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
         self.begun: dict[LayerRange, int] = {}  # cached prompt positions, until the first step
 
@@ -117,6 +123,10 @@ class HopTable:
         self.held: HeldLayers | None = None
         self.engine_tick = 0
         self.computing = 0
+        self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: (
+            0
+        )  # positions in this node's copy
+        self.ended: Signal[[HopSession]] = Signal()
         self._max_sessions = max_sessions
         self._max_computing = max_computing
         self._tickets = itertools.count(1)
@@ -125,6 +135,18 @@ class HopTable:
 
     def __len__(self) -> int:
         return len(self._rooms)
+
+    def __iter__(self) -> Iterator[HopSession]:
+        return (hop for room in self._rooms.values() for hop in room.hops.values())
+
+    def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
+        """The hop, once a step has reached it."""
+        room = self._rooms.get(session)
+        return room.hops.get(layers) if room else None
+
+    def orphaned(self, session: SessionId) -> bool:
+        """Whether the session is here and its entry was seen to die."""
+        return session in self._rooms and self._rooms[session].orphaned
 
     @property
     def running(self) -> int:
@@ -158,13 +180,15 @@ class HopTable:
             case Need():
                 hop = room.hops.get(message.origin) if room and message.origin else None
                 effects = hop.need(message, source) if hop else []
+            case Transcribe() if room is not None and source == room.entry:
+                room.transcript.extend(message.tokens)
             case Ask():
                 effects = list(self._answer(message, room, source))
             case End() if room is None or source == room.entry:
                 effects = self._end(message)
         return effects
 
-    def settle(self, job: Begin | Compute | ReadLog, outcome: Outcome, now: float) -> list[Effect]:
+    def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
         room = self._rooms.get(job.session)
         if isinstance(job, Begin):
@@ -172,6 +196,8 @@ class HopTable:
         hop = room.hops.get(job.layers) if room else None
         if hop is None:
             return []
+        if isinstance(job, TakeOver):
+            return hop.restored(job.ticket, outcome.have if isinstance(outcome, Kept) else 0, now)
         effects: list[Effect]
         match outcome:
             case Ran():
@@ -243,14 +269,16 @@ class HopTable:
         room = self._rooms.setdefault(ask.session, _SessionHops(source, now))
         if room.entry != source or layers in room.hops:
             return freed
-        opening = Opening(ask.session, layers, ask.tenant, ask.ids, ask.reserve_tokens)
-        return [*freed, Begin(ask.session, layers, ask.attempt, opening)]
+        wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids)
+        room.transcript.extend(wanted)
+        opening = Opening(ask.session, layers, ask.tenant, ask.ids[: 4 * wanted.prompt_len], ask.reserve_tokens)
+        return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted)]
 
     def _begun(self, job: Begin, outcome: Outcome, room: _SessionHops) -> Send:
-        have = outcome.have if isinstance(outcome, Kept) else 0
+        kept = outcome if isinstance(outcome, Kept) else Kept(0)
         if job.layers not in room.hops:
-            room.begun[job.layers] = have
-        return Send(room.entry, Opened(job.session, job.attempt, job.layers, have))
+            room.begun[job.layers] = kept.have
+        return Send(room.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign))
 
     def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         if step.attempt <= self._ended.get(step.session, -1):
@@ -273,6 +301,9 @@ class HopTable:
         if hop is None:
             hop = room.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
             hop.begun(room.begun.pop(step.layers, 0))
+            hop.transcript = room.transcript
+        if step.attempt > hop.attempt:
+            hop.copy_ends = self.copied(step.session, step.layers)
         hop.windows = self.held is not None and self.held.windows
         return [*freed, *hop.step(step, source, now)]
 
@@ -301,7 +332,9 @@ class HopTable:
 
     def _make_way(self, now: float) -> list[Effect]:
         """Evict abandoned sessions whose prompts or slots a new request may need."""
-        effects = self._forget([session for session, room in self._rooms.items() if room.orphaned])
+        effects = self._forget(
+            [session for session, room in self._rooms.items() if room.orphaned and not room.transcript.answered]
+        )
         while self._crowded():
             steps_wait = len(self._rooms) < self._max_sessions
             going = self._longest_silent(now, computing=steps_wait)
@@ -323,7 +356,10 @@ class HopTable:
 
     def _forget(self, sessions: Iterable[SessionId]) -> list[Effect]:
         for session in sessions:
-            self.computing -= self._rooms.pop(session).computing
+            room = self._rooms.pop(session)
+            self.computing -= room.computing
+            for hop in room.hops.values():
+                self.ended.emit(hop)
         return [Forget(session) for session in sessions]
 
     def _answer(self, ask: Ask, room: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
@@ -342,7 +378,8 @@ class HopTable:
         room = self._rooms.get(end.session)
         if room is None:
             return []
-        room.hops = {layers: hop for layers, hop in room.hops.items() if hop.attempt > end.attempt}
-        if room.hops:
+        later = {layers: hop for layers, hop in room.hops.items() if hop.attempt > end.attempt}
+        if later:
+            room.hops = later
             return []
         return self._forget([end.session])

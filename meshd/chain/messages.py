@@ -27,6 +27,7 @@ from typing import Annotated, Any, Final, get_args
 
 from msgspec import Meta, Struct, field, structs
 
+from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, Sampling
 from meshd.links.codec import (
@@ -34,6 +35,7 @@ from meshd.links.codec import (
     Finite,
     HexNodeId,
     HexSessionId,
+    Packed,
     Payload,
     Position,
     TokenId,
@@ -46,6 +48,7 @@ from meshd.links.interface import Message
 from meshd.vocabulary import Hop, LayerRange, Route, SessionId
 
 MAX_HOPS: Final = 32
+MAX_STANDBYS: Final = 8
 MAX_ROWS: Final = 4096  # in one message
 MAX_CHOICES: Final = 64
 MAX_GUESS: Final = 32  # more than any node sends
@@ -117,10 +120,19 @@ class Trace(Struct, frozen=True, array_like=True):
     compute_ms: Finite
     hold_ms: Finite
     filled: Position
-    windows: bool = False
+    windows: bool
+    copied: Position = 0  # rows that came from a copy
+    standbys: Annotated[
+        tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)
+    ] = ()  # sent when they change
 
 
 _Trail = Annotated[tuple[Trace, ...], Meta(max_length=MAX_HOPS)]
+
+
+def _short(trail: _Trail) -> list[object]:
+    """Without the entries about copies, where they are empty."""
+    return [trace if trace.copied or trace.standbys else structs.astuple(trace)[:4] for trace in trail]
 
 
 class _StepExtras(Struct):
@@ -162,7 +174,7 @@ class Step(Payload, frozen=True):
         """The history is too long for the header, which holds only its length. Its ids follow the rows as int32."""
         count = len(self.history)
         rows = self.rows + struct.pack(f"<{count}i", *self.history) if count else self.rows
-        return structs.replace(self, plan=self.plan.packed, history=count, rows=rows)
+        return structs.replace(self, plan=self.plan.packed, history=count, trail=_short(self.trail), rows=rows)
 
     @classmethod
     def from_wire_untrusted(cls, fields: dict[str, Any]) -> dict[str, Any]:
@@ -250,6 +262,9 @@ class Reply(_OfAttempt, frozen=True):
     trail: _Trail = ()
     guess: _Guess = ()
 
+    def to_wire(self) -> object:
+        return structs.replace(self, trail=_short(self.trail))
+
 
 class LossReason(StrEnum):
     """Why a hop was lost. RESET, REFUSED, SILENT and ROWS refer to another node, the rest to the sender."""
@@ -324,16 +339,18 @@ class Open(_OfAttempt, frozen=True):
 
     KIND = "chain.open"
     BODY = "ids"
+    SPARSE = ("answered",)
 
     hop: Hop
     digest: _Name
     tenant: _Name
     reserve_tokens: Position = field(name="reserve")
     ids: bytes = b""
+    answered: Position = 0  # the last ids are those of a resumed answer; only for hops that have a layout
 
     def __post_init__(self) -> None:
-        if len(self.ids) % 4:
-            raise ValueError("ids: not a whole number of int32")
+        if len(self.ids) % 4 or 4 * self.answered > len(self.ids):
+            raise ValueError("ids: not a whole number of int32, or fewer than were answered")
 
     def to_wire(self) -> object:
         return structs.replace(self, hop=_flat(self.hop))
@@ -347,15 +364,27 @@ class Opened(_OfAttempt, frozen=True):
     """The hop ``layers`` has the session's first ``have`` positions."""
 
     KIND = "chain.opened"
+    SPARSE = ("foreign",)
 
     layers: LayerRange
     have: Position
+    foreign: HexNodeId | None = None  # a node of another arithmetic that computed some of them
+
+
+class Transcribe(Packed, frozen=True):
+    """The entry's final tokens, so that a resume can find the hop's state. Only for hops that have a layout."""
+
+    KIND = "chain.transcribe"
+
+    session: HexSessionId
+    attempt: Count
+    tokens: Transcript
 
 
 ForEntry = Reply | Lost | Progress | Opened
 """Messages from hops to the entry. Named because an inline union is rebuilt for every message."""
 
-ChainMessage = Open | Opened | Step | Need | Fill | Reply | Lost | Ask | Progress | End
+ChainMessage = Open | Opened | Step | Need | Fill | Reply | Lost | Ask | Progress | End | Transcribe
 
 
 _BY_KIND: Final[Mapping[str, type[ChainMessage]]] = {shape.KIND: shape for shape in get_args(ChainMessage)}

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 from meshd.chain.messages import MAX_HOPS, LossReason
 from meshd.directory import Directory, Member
+from meshd.routing.candidates import missing as uncovered
 from meshd.routing.planner import Planner
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route
 
@@ -36,6 +37,14 @@ class Replicas(Protocol):
         ...
 
     def draining(self, node: NodeId) -> bool: ...
+
+    def copies(self, node: NodeId) -> bool:
+        """Whether the node replicates its state, and so knows the messages for that."""
+        ...
+
+    def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
+        """Note where the copies of the hop ``layers`` are. `replace` prefers those nodes."""
+        ...
 
     def expected_s(self, route: Route, rows: int) -> float:
         """Return the advertised time for ``rows`` rows through ``route``; 0 if unknown."""
@@ -246,6 +255,10 @@ class HopLiveness:
             return math.inf
         return self._heard[node] + SILENCE_S
 
+    def reached(self, node: NodeId) -> bool:
+        """Whether this node has heard ``node`` itself."""
+        return node == self._self or node in self._reached
+
     def quiet(self, node: NodeId, now: float) -> bool:
         """True when a PING has gone unanswered."""
         return node != self._self and node in self._heard and now >= self._heard[node] + QUIET_S
@@ -397,13 +410,44 @@ class DirectoryReplicas:
         self._planner = planner
         self._directory = directory
         self._digest = digest
+        self._standbys: list[tuple[NodeId, LayerRange]] = []
         self._ariths: dict[NodeId, str] = {}
         self._remember(route)
 
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
         found = self._planner.replace(self._directory(), self._digest, layers, avoid=avoid, arith=arith, now=now)
+        if found:
+            found = self._over_standbys(layers, found, avoid=avoid, arith=arith, now=now) or found
         self._remember(found or ())
         return found
+
+    def _over_standbys(
+        self, layers: LayerRange, plain: Route, *, avoid: Collection[NodeId], arith: str, now: float
+    ) -> Route | None:
+        """A route over the standbys that are well, with other replicas between them. Never less exact than ``plain``."""
+        directory, exact = self._directory(), all(self.arith(hop.node_id) == arith for hop in plain)
+        hops = [
+            Hop(node, part, member.advert.offer.generation)
+            for node, part in self._standbys
+            if layers.covers(part) and node not in avoid and (self.arith(node) == arith or not exact)
+            for member in directory.replicas(part, self._digest)
+            if member.node_id == node and member.state is NodeStatus.ALIVE
+        ]
+        if not hops:
+            return None
+        for gap in uncovered([hop.layers for hop in hops], layers):
+            hops += self._planner.replace(directory, self._digest, gap, avoid=avoid, arith=arith, now=now) or ()
+        whole = sum(len(hop.layers) for hop in hops) == len(layers)
+        return tuple(sorted(hops, key=lambda hop: hop.layers)) if whole else None
+
+    def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
+        for node, part in standbys:
+            if layers.covers(part):
+                self._standbys = [*(old for old in self._standbys if not old[1].overlaps(part)), (node, part)]
+
+    def copies(self, node: NodeId) -> bool:
+        member = self._directory().get(node)
+        return member is not None and bool(member.advert.offer.layout)
 
     def pending(self, layers: LayerRange) -> bool:
         return any(self._may_serve_soon(member, layers) for member in self._directory().members.values())

@@ -7,23 +7,41 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Final
+from functools import partial
+from typing import Final, Protocol
 
 import trio
 from msgspec import Struct
 
-from meshd.chain.effects import Begin, Compute, Forget, HopEffect, ReadLog, Send
+from meshd.chain.effects import Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
-from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason
+from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.streams import SessionStreams
+from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Ran, Run
+from meshd.inference.engine import Engine, Opening, Ran, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
-from meshd.vocabulary import NodeId, SessionId
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
 
 TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
+
+
+class StateSource(Protocol):
+    """State that need not be computed again. `copies.service.CopyService` implements it."""
+
+    def copied(self, session: SessionId, layers: LayerRange) -> int:
+        """How many positions this node's copy of a session should have."""
+        ...
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        """`Engine.open`, with all the state that the room has of ``wanted``. ``alive`` is called while that takes time."""
+        ...
+
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> Route:
+        """The route whose nodes have the most state of ``wanted``; empty if some layer has none."""
+        ...
 
 
 class _Stepped(Struct):
@@ -44,9 +62,10 @@ class Relay:
         max_computing: int,
     ) -> None:
         self.steps: Signal[[Run, Ran | MeshdError]] = Signal()
+        self.states: StateSource | None = None
         self._served = served
         self._forgotten = forgotten
-        self._hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
+        self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
         self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # cancel callbacks of pending engine calls
         self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False
@@ -57,16 +76,16 @@ class Relay:
     @property
     def sessions(self) -> int:
         """Sessions with state at this node."""
-        return len(self._hops)
+        return len(self.hops)
 
     @property
     def running(self) -> int:
         """Sessions whose entry is alive."""
-        return self._hops.running
+        return self.hops.running
 
     def serves(self, session: SessionId) -> bool:
         """True while this node is a hop of it."""
-        return self._hops.entry_of(session) is not None
+        return self.hops.entry_of(session) is not None
 
     async def run(
         self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -84,38 +103,38 @@ class Relay:
     async def _keep_time(self) -> None:
         """Tick the hops while there are any."""
         while True:
-            if not len(self._hops):
+            if not len(self.hops):
                 self._busy = trio.Event()
                 await self._busy.wait()
             await trio.sleep(TICK_S)
-            self._carry(self._hops.tick(trio.current_time()))
+            self._carry(self.hops.tick(trio.current_time()))
 
     def deliver(self, source: NodeId, message: ChainMessage) -> None:
         """Deliver a message to a hop, or forward it towards its entry."""
         if isinstance(message, ForEntry):
-            entry = self._hops.entry_of(message.session)
-            upstream = self._hops.upstream_of(message.session)
+            entry = self.hops.entry_of(message.session)
+            upstream = self.hops.upstream_of(message.session)
             if entry is not None and self._streams is not None and upstream != source:
                 self._streams.send(entry, message, upstream)
             return
         engine = self._served.engine
         info = engine.info if engine else None
-        self._hops.held = (
+        self.hops.held = (
             HeldLayers(info.spec.digest, info.layers, info.generation, windows=info.deterministic and info.rewinds)
             if info
             else None
         )
-        self._hops.computing = len(self._stops)
+        self.hops.computing = len(self._stops)
         if engine is not None and isinstance(message, Ask):
-            self._hops.engine_tick = engine.health().tick
-        self._carry(self._hops.receive(message, source, trio.current_time()))
+            self.hops.engine_tick = engine.health().tick
+        self._carry(self.hops.receive(message, source, trio.current_time()))
         self._busy.set()
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
         """`SessionStreams` cannot reach ``node`` for ``session``."""
-        if node == self._hops.entry_of(session):
-            self._hops.entry_gone(node, trio.current_time())
-        self._carry(self._hops.unreachable(session, node, why, attempt))
+        if node == self.hops.entry_of(session):
+            self.hops.entry_gone(node, trio.current_time())
+        self._carry(self.hops.unreachable(session, node, why, attempt))
 
     def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
         """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
@@ -139,7 +158,7 @@ class Relay:
                 self._submit(effect)
             case _Stepped():
                 self.steps.emit(effect.run, effect.result)
-            case Begin() | ReadLog():
+            case Begin() | ReadLog() | TakeOver():
                 # Register now: the session may end before the task starts.
                 scope = trio.CancelScope()
                 self._stops.setdefault(effect.session, set()).add(scope.cancel)
@@ -150,7 +169,7 @@ class Relay:
     def _submit(self, job: Compute) -> None:
         engine = self._served.engine
         if engine is None:
-            self._carry(self._hops.settle(job, _NO_ENGINE, trio.current_time()))
+            self._carry(self.hops.settle(job, _NO_ENGINE, trio.current_time()))
             return
         settled: list[Ran | MeshdError] = []
         running: list[Callable[[], None]] = []
@@ -161,7 +180,7 @@ class Relay:
                 self._forget_stop(job.session, stop)
             outcome = result if isinstance(result, Ran) else _trouble(result)
             if self._streams is not None:
-                self._streams.at_once(lambda: self._carry(self._hops.settle(job, outcome, trio.current_time())))
+                self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
             self._carry([_Stepped(job.run, result)])  # observers have their turn once the rows are on their way
 
         stop = engine.submit(job.run, settle)
@@ -184,7 +203,7 @@ class Relay:
             engine.drop(session)
         self._forgotten(session)
 
-    async def _work(self, job: Begin | ReadLog, scope: trio.CancelScope) -> None:
+    async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:
         """Make one engine call and settle it."""
         if scope.cancel_called:
             return
@@ -195,14 +214,18 @@ class Relay:
                 self._forget_stop(job.session, scope.cancel)
         if scope.cancelled_caught:
             return
-        self._carry(self._hops.settle(job, outcome, trio.current_time()))
+        self._carry(self.hops.settle(job, outcome, trio.current_time()))
 
-    async def _ask_engine(self, job: Begin | ReadLog) -> Outcome:
+    async def _ask_engine(self, job: Begin | ReadLog | TakeOver) -> Outcome:
         engine = self._served.engine
         outcome: Outcome
         try:
             if engine is None:
                 outcome = _NO_ENGINE
+            elif isinstance(job, TakeOver):
+                outcome = Kept(await engine.restore(job.restore))
+            elif isinstance(job, Begin) and self.states is not None and self._served.layout:
+                outcome = await self.states.open(engine, job.opening, job.wanted, partial(self._still_opening, job))
             elif isinstance(job, Begin):
                 outcome = Kept(await engine.open(job.opening))
             else:
@@ -210,6 +233,11 @@ class Relay:
         except MeshdError as error:
             outcome = _trouble(error)
         return outcome
+
+    def _still_opening(self, job: Begin) -> None:
+        """Keep the entry waiting for `Opened`."""
+        if (entry := self.hops.entry_of(job.session)) is not None:
+            self._carry([Send(entry, Progress(job.session, job.attempt, 0, job.layers, Phase.COMPUTING, 0))])
 
 
 def _trouble(error: MeshdError) -> Missing | RunFailed:

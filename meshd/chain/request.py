@@ -62,6 +62,7 @@ class Recovery:
     stall_ms: float
     replayed_tokens: int
     exact: bool
+    copied_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)

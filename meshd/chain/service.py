@@ -16,7 +16,7 @@ import trio
 from meshd.chain.drafts import NgramDrafts
 from meshd.chain.entry import Entry, EntryParts, NewDrafts
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
-from meshd.chain.relay import Relay
+from meshd.chain.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Roster
@@ -79,7 +79,12 @@ class ChainService:
             )
         )
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
-        self.requests, self.steps = self._entry.requests, self._relay.steps
+        self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
+
+    def use(self, states: StateSource) -> None:
+        """Take state from ``states`` instead of computing it again."""
+        self._relay.states = self._entry.states = states
+        self.hops.copied = states.copied
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; started once requests can be taken."""

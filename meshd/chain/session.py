@@ -33,7 +33,19 @@ from typing import Final
 from meshd.chain.drafts import MAX_DRAFTS, Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
-from meshd.chain.messages import Ask, ChainMessage, End, LossReason, Lost, Need, Opened, Phase, Progress, Reply
+from meshd.chain.messages import (
+    Ask,
+    ChainMessage,
+    End,
+    LossReason,
+    Lost,
+    Need,
+    Opened,
+    Phase,
+    Progress,
+    Reply,
+    Transcribe,
+)
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder
@@ -48,6 +60,7 @@ PENDING_S: Final = 1.0  # layers that are about to be proven are waited for
 RETRY_S: Final = 0.05
 PLACE_S: Final = 2.0  # longer than a hop takes to free the slot of a session with a silent entry
 PLACE_AGAIN_S: Final = 0.4
+TRANSCRIBE_S: Final = 0.25  # hops learn the answer's tokens this often; a resume recomputes the rest
 PREPARE_S: Final = 10.0
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
 LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
@@ -130,6 +143,8 @@ class Session:
         self._began = now  # when the pending token was first requested
         self._hedge_timer = HedgeTimer(now)
         self._due = math.inf
+        self._transcribed: dict[NodeId, int] = {}  # how many ids each hop has
+        self._transcribe_at = now + TRANSCRIBE_S
 
     # --- what the shell calls -----------------------------------------------------------------------------------------
 
@@ -172,7 +187,7 @@ class Session:
         route = self._current.route
         self._hedge_timer.row_s = self._replicas.expected_s(route, 64) / 64.0
         self._hedge_timer.step_s = self._replicas.expected_s(route, 1)
-        if self._steps.prompt_len < ASKED_TOKENS or not self._request.sticky:
+        if len(self.ids) < ASKED_TOKENS or not self._request.sticky:
             return self._begin(route, (), now)
         return self._open(route, now)
 
@@ -288,6 +303,9 @@ class Session:
             one.acknowledge(self._acked)
         if attempt is not None:
             attempt.sent = max(attempt.sent, confirmed)
+            for hop, trace in zip(attempt.route, reply.trail, strict=False):
+                if trace.standbys:
+                    self._replicas.stand_by(hop.layers, trace.standbys)
         if not taken:
             return self._pump(now)
         return self._take(taken, attempt, reply, now)
@@ -309,6 +327,8 @@ class Session:
         return self._lose({lost.node}, lost.why, source, now)
 
     def _progressed(self, progress: Progress, source: NodeId, now: float) -> list[Effect]:
+        if self._opening is not None and (source, progress.layers) in self._opening.places:  # it is fetching state
+            self._opening.until, self._computed_at = now + self._opening.wait_s, now
         attempt = self._attempts.get(progress.attempt)
         if attempt is None or progress.seq != attempt.oldest():
             return []
@@ -340,7 +360,19 @@ class Session:
         self._refused.clear()
         self._hedge_timer.token()
         self._progress(now)
-        return effects + self._onward(now)
+        return effects + self._onward(now) + self._transcribe(now)
+
+    def _transcribe(self, now: float) -> list[Effect]:
+        """Send the new tokens to the hops that the last one came through."""
+        if now < self._transcribe_at or self._current.swaps or self._current.dead:
+            return []
+        self._transcribe_at, effects = now + TRANSCRIBE_S, list[Effect]()
+        for node in sorted(self._current.nodes):
+            if self._liveness.reached(node) and self._replicas.copies(node):
+                tokens = self._steps.transcript(self._transcribed.get(node, 0))
+                effects.append(Send(node, Transcribe(self.session, self._current.number, tokens)))
+                self._transcribed[node] = tokens.end
+        return effects
 
     def _adopt(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> list[Effect]:
         """The token came through ``winner``: it is the route from now on."""
@@ -365,12 +397,12 @@ class Session:
         return effects
 
     def _recovery(self, swap: Swap, winner: Attempt, reply: Reply, now: float) -> Recovery:
-        filled = 0
+        filled = copied = 0
         for hop, trace in zip(winner.route, reply.trail, strict=False):
             if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
-                filled = trace.filled
+                filled, copied = trace.filled, trace.copied
         stall_ms = (now - self._began) * 1000.0
-        return Recovery(swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact)
+        return Recovery(swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact, copied)
 
     def _learn(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> None:
         """Update the step costs used for hedging and speculative decoding."""
@@ -405,25 +437,33 @@ class Session:
     def _open(self, route: Route, now: float) -> list[Effect]:
         """Query all hops' prefix caches at once. The common prefix is neither sent nor computed."""
         self._number += 1
-        self._opening = PrefixLookup(route, now, self._hedge_timer.row_s * self._steps.prompt_len)
+        self._opening = PrefixLookup(route, now, self._hedge_timer.row_s * len(self.ids))
         self._progress(now)
-        asks = [Send(hop.node_id, self._steps.open(self._number, hop, self._request.tenant)) for hop in route]
+        asks = [
+            Send(hop.node_id, self._steps.open(self._number, hop, with_answer=self._replicas.copies(hop.node_id)))
+            for hop in route
+        ]
+        self._transcribed = {hop.node_id: len(self.ids) for hop in route}
         return [*self._watch(route, now), *asks]
 
     def _opened(self, opened: Opened, source: NodeId, now: float) -> list[Effect]:
-        kept_tokens = min(opened.have, self._steps.prompt_len - 1)
+        kept_tokens = min(opened.have, len(self.ids) - 1)
+        if self._opening is not None and opened.foreign is not None:
+            self._opening.inexact.append(Swap(opened.layers, opened.foreign, source, "reset", exact=False))
         if self._opening is None or not self._opening.heard((source, opened.layers), kept_tokens):
             return []
         return self._begin_warm(self._opening, now)
 
     def _begin_warm(self, opening: PrefixLookup, now: float) -> list[Effect]:
         """Start after the common cached prefix. A replacement that has less is filled as usual."""
-        self.cached = self._acked = opening.cached_tokens
+        self._acked, self.cached = opening.cached_tokens, min(opening.cached_tokens, self._steps.prompt_len)
         self._warm = frozenset(opening.places)
-        return self._begin(self._current.route, (), now)
+        return self._begin(self._current.route, tuple(opening.inexact), now)
 
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
         """Start an attempt from what the exit has acknowledged."""
+        if self._opening is None:  # after a fault, any hop may have lost them
+            self._transcribed.clear()
         self._opening = None
         self._number += 1
         self._current = Attempt(self._number, route, self._acked, now, swaps, replayed)

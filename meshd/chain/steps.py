@@ -18,6 +18,7 @@ from meshd.chain.hop import FILL_ROWS
 from meshd.chain.messages import Fill, Need, Open, Phase, Plan, Progress, Reply, Step
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
+from meshd.chain.transcript import Transcript
 from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Choice
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
@@ -91,6 +92,7 @@ class StepBuilder:
         self._max_tokens = request.max_tokens
         self._eos_ids = request.eos_ids
         self._sampling = request.sampling
+        self._tenant = tenant_key(request.tenant)
         self._seq = 0
         self._planned: Plan | None = None  # of the latest step
         self._guessed_from: int | None = None  # the first position that was ever sent as a guess
@@ -107,11 +109,17 @@ class StepBuilder:
             return "stop"
         return "" if self.left > 0 else "length"
 
-    def open(self, attempt: int, hop: Hop, tenant: str) -> Open:
-        """Build the prefix cache lookup for ``hop``. Only a hash of the tenant is sent."""
-        ids = pack_ids(self.ids[: self.prompt_len])
-        who = hashlib.sha256(tenant.encode()).hexdigest()
-        return Open(self.session, attempt, hop, self.digest, who, self._reserve(self.prompt_len), ids)
+    def open(self, attempt: int, hop: Hop, *, with_answer: bool) -> Open:
+        """Ask ``hop`` what it has of the prompt, and of a resumed answer."""
+        end = len(self.ids) if with_answer else self.prompt_len
+        ids = pack_ids(self.ids[:end])
+        return Open(
+            self.session, attempt, hop, self.digest, self._tenant, self._reserve(end), ids, end - self.prompt_len
+        )
+
+    def transcript(self, start: int) -> Transcript:
+        """The final tokens from ``start`` on."""
+        return Transcript(self._tenant, self.prompt_len, pack_ids(self.ids[start:]), start)
 
     def fill(self, need: Need) -> list[Fill]:
         """The ids that hop 0 lacks."""
@@ -193,6 +201,11 @@ class StepBuilder:
         return self.prompt_len + min(self._max_tokens, grown)
 
 
+def tenant_key(tenant: str) -> str:
+    """What hops learn of a tenant: enough to tell tenants apart."""
+    return hashlib.sha256(tenant.encode()).hexdigest()
+
+
 def pack_ids(ids: list[int]) -> bytes:
     """Rows for a range that starts at layer 0."""
     return struct.pack(f"<{len(ids)}i", *ids)
@@ -214,7 +227,9 @@ class PrefixLookup:
     """Collects the hops' prefix cache answers until ``until`` (monotonic seconds). ``prompt_s`` is the expected prefill time."""
 
     def __init__(self, route: Route, now: float, prompt_s: float) -> None:
-        self.until = now + min(LONGEST_S, max(OPEN_S, WORTH * prompt_s))
+        self.wait_s = min(LONGEST_S, max(OPEN_S, WORTH * prompt_s))
+        self.until = now + self.wait_s
+        self.inexact: list[Swap] = []  # hops that took state from another arithmetic
         self._kept: dict[Place, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
 
     def heard(self, place: Place, kept_tokens: int) -> bool:

@@ -145,6 +145,7 @@ class _Advert(Struct, omit_defaults=True):
     draining: bool = field(name="D", default=False)
     former: _Id | None = field(name="f", default=None)
     more: list[_Advert] = field(name="o", default_factory=list)  # further offers, with only the fields of an offer
+    layout: _Word = field(name="k", default="")
 
 
 def encode_advert(advert: Advert) -> bytes:
@@ -202,6 +203,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         digest=_pack_digest(offer.digest),
         dtype=offer.dtype,
         arith=offer.arith,
+        layout=offer.layout,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -216,7 +218,9 @@ def _offer(read: _Advert) -> Offer:
         loading = Loading(
             _convert((load.start, load.end), LayerRange), load.stage, max(0.0, min(1.0, load.percent / 100))
         )
-    return Offer(read.model, digest, read.dtype, read.arith, read.num_layers, read.layers, read.generation, loading)
+    return Offer(
+        read.model, digest, read.dtype, read.arith, read.num_layers, read.layers, read.generation, loading, read.layout
+    )
 
 
 def _micro(ms: float) -> int:

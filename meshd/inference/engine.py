@@ -130,6 +130,71 @@ class Ran(Packed, frozen=True):
     batch: Count = 1
 
 
+class Export(Packed, frozen=True):
+    """Asks for a piece of a copy: ``part`` of a session's ``layers``, from ``start`` towards ``end``, in about ``most_bytes``."""
+
+    KIND = "export"
+
+    session: SessionName
+    layers: LayerRange
+    part: LayerRange
+    start: Position
+    end: Position
+    most_bytes: Size
+
+
+class Exported(Packed, frozen=True):
+    """A piece that ends before position ``end``. ``snapshot_bytes`` of it are recurrent state."""
+
+    KIND = "exported"
+
+    end: Position
+    snapshot_bytes: Size
+    piece: bytes
+
+
+class BeginCopy(Packed, frozen=True):
+    """Opens a copy that starts at position ``first``, or with the first ``shared`` positions of the copy ``base``."""
+
+    KIND = "begin_copy"
+
+    session: SessionName
+    layers: LayerRange
+    first: Position = 0
+    base: SessionName | None = None
+    shared: Position = 0
+
+
+class StorePiece(Packed, frozen=True):
+    """A peer's piece, which must be of this session and these layers, and begin at ``start``."""
+
+    KIND = "store"
+
+    session: SessionName
+    layers: LayerRange
+    start: Position
+    piece: bytes
+
+
+class Restore(Packed, frozen=True):
+    """Takes a session that has ``start`` final positions towards ``end``, from the copy of the session ``source``.
+
+    With ``running``, the source is a session of this engine instead; with ``move`` too, it gives up its state.
+    """
+
+    KIND = "restore"
+
+    session: SessionName
+    layers: LayerRange
+    source: SessionName
+    start: Position
+    end: Position
+    prompt_len: Position
+    reserve_tokens: Position
+    running: bool = False
+    move: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
     """What is loaded. ``arith`` names the arithmetic: equal ``arith`` means bit-equal answers."""
@@ -144,6 +209,7 @@ class EngineInfo:
     layer_ms_64: float = 0.0
     warnings: tuple[str, ...] = ()
     rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
+    layout: str = ""  # names the format of its copies; "": it makes none
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +264,26 @@ class Engine(Protocol):
 
     def drop(self, session: SessionId) -> None:
         """Free all ranges of an ended session, except its cached prompt. Never blocks or fails."""
+        ...
+
+    async def export(self, ask: Export) -> Exported:
+        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``."""
+        ...
+
+    async def begin_copy(self, ask: BeginCopy) -> int:
+        """Return the position from which the copy lacks rows. Raises Busy, RangeNotHeld."""
+        ...
+
+    async def store(self, ask: StorePiece) -> int:
+        """Check a piece and append it to its copy; return its end. Raises BadTensor, Busy."""
+        ...
+
+    async def restore(self, ask: Restore) -> int:
+        """Return how many positions the session has now, or 0 if the source has nothing more. Raises Busy."""
+        ...
+
+    def end_copy(self, session: SessionId, *, keep: bool) -> None:
+        """Discard a copy, or keep it only while its memory is not needed. Never waits, never fails."""
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:

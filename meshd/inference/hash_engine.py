@@ -23,7 +23,23 @@ from typing import Final
 import trio
 
 from meshd.errors import BadTensor, Busy, EngineFailed, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Choice, EngineHealth, EngineInfo, Opening, Ran, Run, Sampling, Settle, Withdraw
+from meshd.inference.copy_store import CopyStore, StateRows
+from meshd.inference.engine import (
+    BeginCopy,
+    Choice,
+    EngineHealth,
+    EngineInfo,
+    Export,
+    Exported,
+    Opening,
+    Ran,
+    Restore,
+    Run,
+    Sampling,
+    Settle,
+    StorePiece,
+    Withdraw,
+)
 from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of, usable_tokens
 from meshd.inference.scheduler import Rate
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -168,6 +184,18 @@ def _ranked(greedy: int, rank: int) -> int:
     return FIRST_ID + (greedy - FIRST_ID + rank) % RANKS
 
 
+class HashFormat:
+    """The `StateFormat` of the rehearsal model: one digest for each layer and position."""
+
+    log_bytes = ROW_BYTES
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [(ROW_BYTES, 0)] * len(layers)
+
+    def is_finite(self, _rows: StateRows, /) -> bool:
+        return True
+
+
 class HashSessions:
     """The sessions of one stage under one budget. ``now`` is monotonic seconds, used for eviction order only."""
 
@@ -188,6 +216,9 @@ class HashSessions:
         self._per_token_layer = bytes_per_token_layer
         self._states: dict[tuple[SessionId, LayerRange], HashState] = {}
         self._used_bytes = 0
+        self.copies = CopyStore(
+            stage.name, HashFormat(), lambda: kv_bytes - self._used_bytes - self.prefixes.used_bytes
+        )
 
     def __len__(self) -> int:
         return len({session for session, _ in self._states})
@@ -251,7 +282,44 @@ class HashSessions:
         have = len(state) if state else 0
         if end > have or state is None:
             raise NeedRows(have)
+        if not all(state.log[start:end]):  # restored from a copy without a log
+            raise NeedRows(start)
         return b"".join(state.log[start:end])
+
+    def export(self, ask: Export) -> Exported:
+        """`Engine.export`."""
+        state = self._states.get((ask.session, ask.layers)) or HashState([])
+
+        def read(end: int) -> StateRows:
+            kv, log = state.kv[ask.part.start - ask.layers.start :][: len(ask.part)], state.log[ask.start : end]
+            planes = [memoryview(digests[ask.start * ROW_BYTES : end * ROW_BYTES]) for digests in kv]
+            logged = ask.part.end == ask.layers.end and all(log)
+            return StateRows(ask.start, end - ask.start, planes, memoryview(b"".join(log if logged else ())))
+
+        return self.copies.export(ask, len(state), read)
+
+    def restore(self, ask: Restore, now: float) -> int:
+        """`Engine.restore`."""
+        key, start = (ask.session, ask.layers), min(ask.start, self.length(ask.session, ask.layers))
+        source = self._states.get((ask.source, ask.layers)) if ask.running else None
+        copy = self.copies.get(ask.source)
+        end = min(ask.end, len(source)) if source else copy.reach(ask.layers, start, ask.end) if copy else 0
+        if end <= start:
+            return 0
+        if source and ask.move:
+            self._forget((ask.source, ask.layers))
+        state = self._grant(key, self._states.get(key), max(ask.reserve_tokens, end), now)
+        state.used_at = now
+        state.truncate(start)
+        if source:
+            taken = source.copy(end)
+            state.kv, state.log = taken.kv, taken.log
+        elif copy:
+            for rows in copy.rows(ask.layers, start, end):
+                for digests, plane in zip(state.kv, rows.planes, strict=True):
+                    digests.extend(plane)
+                state.log += [bytes(rows.log[row * ROW_BYTES :][:ROW_BYTES]) for row in range(rows.n)]
+        return end
 
     def drop(self, session: SessionId) -> None:
         """Free all ranges of an ended session and cache the computed part of its prompt."""
@@ -294,6 +362,7 @@ class HashSessions:
         if more:
             state.reserved_tokens = tokens
             self._used_bytes += more
+            self.copies.trim()
         return state
 
     def _make_room(self, more: int, key: tuple[SessionId, LayerRange], now: float) -> None:
@@ -395,6 +464,7 @@ class HashEngine:
             layers=layers,
             dtype=spec.dtype,
             arith="hash",
+            layout="hash 1",
             deterministic=True,
             generation=generation,
             layer_ms_1=layer_ms,
@@ -484,6 +554,26 @@ class HashEngine:
             if job.run.session == session:
                 job.finish(NeedRows(0))
         self._sessions.drop(session)
+
+    async def export(self, ask: Export) -> Exported:
+        await trio.lowlevel.checkpoint()
+        return self._sessions.export(ask)
+
+    async def begin_copy(self, ask: BeginCopy) -> int:
+        self._check_held(ask.layers)
+        return self._sessions.copies.begin(ask)
+
+    async def store(self, ask: StorePiece) -> int:
+        await trio.lowlevel.checkpoint()
+        return self._sessions.copies.store_untrusted(ask)
+
+    async def restore(self, ask: Restore) -> int:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        self._check_held(ask.layers)
+        return self._sessions.restore(ask, trio.current_time())
+
+    def end_copy(self, session: SessionId, *, keep: bool) -> None:
+        self._sessions.copies.end(session, keep=keep)
 
     def evict(self, session: SessionId, layers: LayerRange) -> None:
         """Forget one state, as memory pressure would (rehearsals and tests)."""

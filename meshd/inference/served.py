@@ -22,10 +22,16 @@ class ServedModel:
     stage: StageState = OBSERVER
     claim: Loading | None = None  # layers that the election claimed
     changed: Signal[[]] = field(default_factory=Signal)
+    copies: bool = False  # ``--copies``
 
     @property
     def spec(self) -> ModelSpec | None:
         return self.local.spec if self.local else None
+
+    @property
+    def layout(self) -> str:
+        """The format of this node's KV copies; "" while it makes none."""
+        return self.engine.info.layout if self.engine and self.copies else ""
 
     def offers(self) -> tuple[Offer, ...]:
         """What the advert shows of this model."""
@@ -37,5 +43,12 @@ class ServedModel:
             return (offer,)
         info = self.engine.info
         return (
-            replace(offer, dtype=info.dtype, arith=info.arith, layers=self.stage.layers, generation=info.generation),
+            replace(
+                offer,
+                dtype=info.dtype,
+                arith=info.arith,
+                layers=self.stage.layers,
+                generation=info.generation,
+                layout=self.layout,
+            ),
         )

@@ -26,6 +26,9 @@ STEADY_S: Final = 60.0
 WATCH_S: Final = 0.1
 HANGS_S: Final = 120.0
 
+HandOver = Callable[[Engine, Engine | None], Awaitable[None]]
+"""Saves the sessions of an engine that is about to be dropped. The second engine, if any, takes its place."""
+
 
 async def compute(engine: Engine, run: Run) -> Ran:
     """Submit a run and wait for it. Raises the engine's error; cancelling withdraws the run."""
@@ -122,7 +125,8 @@ class EngineSupervisor:
     """Supervises this node's engines. Run it in a nursery, then call `load` and `drop`. ``on_change`` is called after every
     change of what is held."""
 
-    def __init__(self, start: Loader, on_change: Callable[[], None]) -> None:
+    def __init__(self, start: Loader, on_change: Callable[[], None], hand_over: HandOver | None = None) -> None:
+        self._hand_over = hand_over
         self._start = start
         self._on_change = on_change
         self._reports: StageObserver = NoObserver()
@@ -215,6 +219,8 @@ class EngineSupervisor:
         self._reason = ""
 
     async def _drop(self, layers: LayerRange) -> None:
+        if self._layers == layers and self.engine is not None and self._hand_over is not None:
+            await self._hand_over(self.engine, self._beside)
         gone: Engine | None = None
         if self._layers == layers and self.engine is not None:
             gone, self.engine, self._beside = self.engine, self._beside, None

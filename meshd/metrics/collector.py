@@ -56,6 +56,9 @@ class RoomCollector(Collector):
             state.add_metric([name], float(name == facts.state))
         yield state
         health = facts.health
+        yield _gauge(
+            "meshd_copies_behind", "Positions of running sessions that their standbys lack.", health.copies_behind
+        )
         yield _gauge("meshd_uptime_seconds", "Since this daemon started.", facts.uptime_s)
         yield _gauge("meshd_requests_in_flight", "Requests owned or passed on now.", self._app.in_flight)
         yield _gauge(
@@ -130,6 +133,11 @@ class RoomCollector(Collector):
             "hedges": ("meshd_hedges", "Of these, because a hop was slow and not gone."),
             "recoveries": ("meshd_recoveries", "Stages replaced in answers that went on."),
             "replayed_tokens": ("meshd_replayed_tokens", "Positions computed again by replacements."),
+            "copied_tokens": ("meshd_copied_tokens", "Positions that replacements took from copies."),
+            "fetched_tokens": ("meshd_fetched_tokens", "Positions of prompts fetched from peers instead of computed."),
+            "copy_sent_bytes": ("meshd_copy_sent_bytes", "Session state sent to peers."),
+            "copy_received_bytes": ("meshd_copy_received_bytes", "Session state received from peers."),
+            "copy_pieces_rejected": ("meshd_copy_pieces_rejected", "Pieces of copies that failed their checks."),
         }
         counters = self._this.facts().counters
         for key, (name, text) in told.items():

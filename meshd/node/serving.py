@@ -21,7 +21,7 @@ from meshd.errors import EngineFailed, MeshdError, ModelRefused, NotReady, State
 from meshd.eventlog import EventLog
 from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
-from meshd.inference.supervisor import EngineSupervisor
+from meshd.inference.supervisor import EngineSupervisor, HandOver
 from meshd.inference.text.client import TextEngine
 from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
@@ -52,10 +52,11 @@ class ServingService:
         served: ServedModel,
         fetcher: Fetcher,
         admission: AdmissionService,
+        hand_over: HandOver,
     ) -> None:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._epoch, self.served = config, epoch, served
-        self._fetcher, self._admission = fetcher, admission
+        self._fetcher, self._admission, self._hand_over = fetcher, admission, hand_over
         self._placement = on_processor(config)
         self._store = ModelStore.under(config.state)
         self.supervisor: EngineSupervisor | None = None
@@ -194,7 +195,7 @@ class ServingService:
             check_fit(spec, self._config.layers, self._placement.capacity_mb, settings)
         weights = Weights(self._fetcher, None if self._config.offline else self._pull)
         loader = StageLoader(self._config, served, self._placement, nursery, weights=weights, roster=self._roster)
-        self.supervisor = EngineSupervisor(self._admission.proving(loader), self._show)
+        self.supervisor = EngineSupervisor(self._admission.proving(loader), self._show, self._hand_over)
         self._election = ElectionService(
             self._roster,
             self._log,

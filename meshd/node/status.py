@@ -20,6 +20,7 @@ from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain, Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
 from meshd.chain.service import ChainService
 from meshd.config import Config
+from meshd.copies.service import CopyService
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
@@ -47,6 +48,7 @@ class ThisNode:
         serving: ServingService,
         admission: AdmissionService,
         chain: ChainService,
+        copies: CopyService,
         planner: Planner,
         registry: CollectorRegistry,
     ) -> None:
@@ -54,6 +56,7 @@ class ThisNode:
         self._serving, self._served, self._admission, self._chain = serving, serving.served, admission, chain
         self.events, self.registry, self.sticky = log, registry, config.kv == "sticky"
         self.chain: Chain = chain
+        self._copies = copies
         self.pass_on: Forwarder | None = RequestForwarder(network.links, roster.current)
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
@@ -126,9 +129,10 @@ class ThisNode:
             counters={
                 **self._chain.counters,
                 **self._admission.counters,
+                **self._copies.counters,
                 "rejected_datagrams": sum(network.gossip.rejected.values()),
             },
-            health=self._roster.health,
+            health=replace(self._roster.health, copies_behind=self._copies.behind),
         )
 
     def _state(self) -> tuple[str, str]:
@@ -168,7 +172,9 @@ class ThisNode:
         self._clones.look(directory)
 
     def _on_health(self, app: App, sampled: Health) -> Health:
-        self._roster.health = with_work(sampled, self.engine(), app.in_flight)
+        self._roster.health = with_work(
+            replace(sampled, copies_behind=self._copies.behind), self.engine(), app.in_flight
+        )
         if self.draining.sample(sampled):
             self.events.emit("drain", reason=self.draining.reason)
             self._advertise()

@@ -60,6 +60,7 @@ def test_a_whole_answer_has_every_field() -> None:
                 "reason": "reset",
                 "stall_ms": 212.4,
                 "replayed_tokens": 31,
+                "copied_tokens": 0,
                 "exact": True,
             }
         ],

@@ -15,7 +15,10 @@ from meshd.chain.drafts import NgramDrafts
 from meshd.chain.entry import NewDrafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
+from meshd.copies.service import CopyService
+from meshd.copies.settings import CopySettings
 from meshd.directory import Directory, Member
+from meshd.errors import MeshdError
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel
@@ -66,6 +69,10 @@ class Node:
     kv_bytes: int = 1 << 30
     loading: Loading | None = None
     capacity_mb: int = 0
+    arith: str = "hash"
+    served: ServedModel | None = None
+    copies: CopyService | None = None
+    roster: FakeRoster | None = None
 
 
 def _claim(engine: HashEngine | None) -> Capability:
@@ -91,6 +98,7 @@ class Room:
         self.drafts: NewDrafts | None = None  # the rehearsal model never repeats itself: lookup finds nothing
         self.prefix_bytes: int | None = None
         self.max_batch = 32
+        self.copying: CopySettings | None = None
         self.max_sessions = 256
         self.net = FakeNet()
         self.planner: Planner = FakePlanner()
@@ -115,17 +123,23 @@ class Room:
                 max_batch=self.max_batch,
             )
         links = self.net.join(me)
+        roster = FakeRoster(me, lambda: Directory(me, self.directory.members, self.directory.version))
+        served = ServedModel(LocalModel(spec()), engine=engine, copies=self.copying is not None)
         service = ChainService(
-            FakeRoster(me, lambda: self.directory),
+            roster,
             FakeLog(self.notices),
             links,
-            served=ServedModel(LocalModel(spec()), engine=engine),
+            served=served,
             planner=self.planner,
             rng=random.Random(number * 1000 + epoch),
             max_relayed=self.max_sessions,
             drafts=lambda request: self.drafts(request) if self.drafts else NgramDrafts(),
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
+        node.served, node.roster = served, roster
+        node.copies = CopyService(
+            roster, FakeLog(self.notices), links, served=served, chain=service, settings=self.copying or CopySettings()
+        )
         self.nodes[number] = node
         await self._nursery.start(self._live, node)
         self.publish()
@@ -135,9 +149,16 @@ class Room:
         with node.scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(node.service.run)
+                nursery.start_soon(node.copies.run)
                 task_status.started()
                 async for source, first, stream in node.links.inbound():
-                    nursery.start_soon(node.service.handle, source, first, stream)
+                    nursery.start_soon(self._serve, node, source, first, stream)
+
+    async def _serve(self, node, source, first, stream) -> None:
+        try:
+            await (node.copies.serve if first.kind.startswith("copy.") else node.service.handle)(source, first, stream)
+        except MeshdError as error:
+            stream.fail(error)
 
     def publish(self) -> None:
         self.directory = self.directory.replace(
@@ -153,7 +174,8 @@ class Room:
                     offers=(
                         Offer(
                             digest=DIGEST,
-                            arith="hash",
+                            arith=n.arith,
+                            layout=n.served.layout,
                             num_layers=LAYERS,
                             layers=n.layers,
                             generation=n.epoch,
@@ -166,6 +188,8 @@ class Room:
             )
             for number, n in self.nodes.items()
         )
+        for node in self.nodes.values():
+            node.roster.changed.emit(self.directory)
 
     def kill(self, number: int) -> None:
         """The directory still lists it, as it does for a while."""

@@ -40,6 +40,9 @@ class Holders:
     def draining(self, node: NodeId) -> bool:
         return False
 
+    def copies(self, node):
+        return False
+
     def expected_s(self, route: Route, rows: int) -> float:
         return 0.0
 

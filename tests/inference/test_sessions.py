@@ -52,10 +52,10 @@ def run(
     layers: LayerRange = WHOLE,
     reserve: int = 0,
 ) -> WorkerSession[FakeState]:
-    opened = sessions.open(SessionId(name), layers, start=start, n=n, prompt_len=n, reserve_tokens=reserve, now=now)
+    opened = sessions.open(SessionId(name), layers, start=start, n=n, reserve_tokens=n + reserve, now=now)
     opened.state.have = start + n
     opened.state.nbytes = opened.state.have * len(layers)
-    sessions.touch(SessionId(name), now)
+    sessions.touch(SessionId(name), layers, now)
     return opened
 
 
@@ -228,7 +228,7 @@ def test_of_a_prompt_that_was_not_finished_the_whole_blocks_are_kept() -> None:
     sessions = kept_table(4000, 2000)
     begin(sessions, "a", 3, 0.0)
     run(sessions, "a", 0, 70, 0.0)
-    sessions.remember(SessionId("a"), 69, last_row)
+    sessions.remember(SessionId("a"), WHOLE, 69, last_row)
     sessions.drop(SessionId("a"))
     assert sessions.prefixes.used_bytes == 64 * 4
     assert begin(sessions, "again", 3, 1.0) == 64
@@ -284,9 +284,9 @@ def test_what_came_out_of_a_prompts_last_position_is_kept_with_it_and_counted() 
     sessions, a, again = kept_table(4000, 2000), SessionId("a"), SessionId("again")
     begin(sessions, "a", 2, 0.0)
     run(sessions, "a", 0, 70, 0.0)
-    sessions.remember(a, 40, last_row)
+    sessions.remember(a, WHOLE, 40, last_row)
     assert sessions.recall(a, WHOLE, 40) is None, "the prompt does not end there"
-    sessions.remember(a, 63, last_row)
+    sessions.remember(a, WHOLE, 63, last_row)
     assert sessions.recall(a, WHOLE, 63) == last_row()
     assert sessions.recall(a, HALF, 63) is None
     sessions.drop(a)
@@ -294,7 +294,7 @@ def test_what_came_out_of_a_prompts_last_position_is_kept_with_it_and_counted() 
     assert begin(sessions, "again", 2, 1.0) == 63
     assert sessions.recall(again, WHOLE, 63) == last_row()
     assert sessions.recall(again, WHOLE, 62) is None
-    sessions.open(again, WHOLE, start=60, n=1, prompt_len=64, reserve_tokens=0, now=1.0)
+    sessions.open(again, WHOLE, start=60, n=1, reserve_tokens=64, now=1.0)
     assert sessions.recall(again, WHOLE, 63) is None, "it is to be computed again"
     begin(sessions, "longer", 3, 1.0)
     run(sessions, "longer", 64, 32, 1.0)
@@ -305,5 +305,13 @@ def test_nothing_is_remembered_where_nothing_is_kept() -> None:
     sessions = kept_table(4000, 0)
     begin(sessions, "a", 2, 0.0)
     run(sessions, "a", 0, 64, 0.0)
-    sessions.remember(SessionId("a"), 63, lambda: pytest.fail("nobody needs it"))
+    sessions.remember(SessionId("a"), WHOLE, 63, lambda: pytest.fail("nobody needs it"))
     assert sessions.recall(SessionId("a"), WHOLE, 63) is None
+
+
+def test_a_node_can_be_two_hops_of_one_session() -> None:
+    sessions, a, back = kept_table(4000, 0), SessionId("a"), LayerRange(2, 4)
+    opened = [sessions.open(a, layers, start=0, n=1, reserve_tokens=8, now=0.0) for layers in (HALF, back)]
+    assert [sessions.get(a, layers) for layers in (HALF, back)] == opened
+    assert sessions.drop(a)
+    assert sessions.used_bytes == 0

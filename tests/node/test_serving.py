@@ -34,7 +34,15 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
     room = Directory(node(1)).replace([Member(advert(2, 200, (0, 15)))])
     roster = FakeRoster(node(1), directory or (lambda: room))
     return ServingService(
-        roster, FakeLog([]), None, config=config, epoch=1, served=ServedModel(), fetcher=fetcher, admission=None
+        roster,
+        FakeLog([]),
+        None,
+        config=config,
+        epoch=1,
+        served=ServedModel(),
+        fetcher=fetcher,
+        admission=None,
+        hand_over=None,
     )
 
 

@@ -110,7 +110,7 @@ const TOLD = {
   failed: ["dead", (event) => (event.reason ? `failed: ${event.reason}` : "is dead")],
   left: ["left", () => "left"],
   failover: ["suspect", (event) => (event.swaps ?? []).map((swap) => `layers ${swap.layers?.[0]}..${swap.layers?.[1]}: ${who(swap.from)} ${swap.reason}, ${who(swap.to)} takes over`).join("; ")],
-  recovered: ["alive", (event) => `layers ${event.layers?.[0]}..${event.layers?.[1]} go on at ${who(event.to)} after ${Math.round(event.stall_ms)} ms (${event.replayed_tokens} tokens replayed)`],
+  recovered: ["alive", (event) => `layers ${event.layers?.[0]}..${event.layers?.[1]} go on at ${who(event.to)} after ${Math.round(event.stall_ms)} ms (${event.copied_tokens ?? 0} tokens from a copy, ${event.replayed_tokens} tokens replayed)`],
   conflict: ["error", () => "another device runs with this identity"],
   quarantine: ["refused", (event) => event.text ?? "refused"],
   admit: ["alive", (event) => `checked ${event.text ?? ""}`],

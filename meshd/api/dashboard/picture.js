@@ -194,6 +194,7 @@ function detail() {
     ["Speed", peer.layer_ms ? `${peer.layer_ms.toFixed(2)} ms a layer${peer.claim_ratio === null ? "" : `, delivers ${Math.round(peer.claim_ratio * 100)} % of it`}` : null],
     ["Memory", health.ram_total_mb ? `${mb(health.ram_free_mb)} of ${mb(health.ram_total_mb)} free, capacity ${mb(peer.capacity_mb)}` : null],
     ["KV", health.kv_total_mb ? `${mb(health.kv_used_mb)} of ${mb(health.kv_total_mb)}` : null],
+    ["Copies", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
     ["Load", `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.jammed ? ", jammed" : ""}`],
     ["Power", health.on_ac === null || health.on_ac === undefined ? null : `${health.on_ac ? "mains" : "battery"}${health.battery_pct === null ? "" : `, ${health.battery_pct} %`}${health.temp_c === null ? "" : `, ${health.temp_c} °C`}`],
     ["Link", [link(peer, peer.node_id === room.status.node_id), peer.via && `found by ${peer.via}`].filter(Boolean).join(", ")],

@@ -39,6 +39,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         layer_ms_64=stage.layer_ms_64,
         private_bytes=0,
         rewinds=stage.packs,
+        layout=stage.layout,
         warnings=tuple(warnings),
     )
 

@@ -24,6 +24,7 @@ from meshd.inference.llama_engine.devices import gpus, shared_library
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
+VERSION: Final = str(lib.__version__)
 F32, F16 = 0, 1
 """The library's ids of KV cache types."""
 
@@ -103,7 +104,7 @@ def _native_tap() -> Any:
 
 def describe() -> str:
     """The library's version and the processor's features that it uses."""
-    return f"{lib.__version__} {lib.llama_print_system_info().decode()}"
+    return f"{VERSION} {lib.llama_print_system_info().decode()}"
 
 
 class Model:
@@ -250,6 +251,17 @@ class Context:
         """Replace the KV cache with the output of `save`, compacted in the same order."""
         if not lib.llama_state_set_data(self._handle, data.ctypes.data_as(_U8), len(data)):
             raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
+
+    def read_sequence(self, sequence: int) -> Array:
+        """Serialise the state of one sequence."""
+        data = np.empty(lib.llama_state_seq_get_size(self._handle, sequence), np.uint8)
+        return data[: lib.llama_state_seq_get_data(self._handle, data.ctypes.data_as(_U8), len(data), sequence)]
+
+    def write_sequence(self, sequence: int, data: bytes) -> bool:
+        """Replace the state of one sequence. False: the pool is full."""
+        return bool(
+            lib.llama_state_seq_set_data(self._handle, ctypes.cast(ctypes.c_char_p(data), _U8), len(data), sequence)
+        )
 
     def close(self) -> None:
         """Free the memory."""

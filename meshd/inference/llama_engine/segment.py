@@ -10,15 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from meshd.errors import Busy
+import numpy as np
+
+from meshd.errors import Busy, EngineFailed
+from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.library import Array, Context, Model, widen
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, remove_unused, write_slice
-from meshd.models.gguf.architectures import Metadata, architecture_of, layout_of
+from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.models.gguf.architectures import Metadata, architecture_of, layout_of, recurrent_layers, windowed_layers
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
@@ -72,6 +76,7 @@ class Segment:
                 raise
         self._context = self._new_context(FIRST_CELLS)
         self._lengths: dict[int, int] = {}
+        self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
 
     @property
     def gpu_model(self) -> str:
@@ -120,6 +125,57 @@ class Segment:
         """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
         block = self._blocks.start + end - self.layers.start - 1
         return f"l_out-{block}" if block >= 0 else self._rules.embedding
+
+    # --- copies -------------------------------------------------------------------------------------------------------
+
+    @cached_property
+    def format(self) -> SequenceFormat:
+        """How the library serialises a sequence of this slice. Raises EngineFailed for an unknown form."""
+        metadata, first = self._settings.metadata, LayerRange(self.layers.start, self.layers.start + 1)
+        windowed, recurrent = windowed_layers(metadata), recurrent_layers(metadata)
+        kinds: tuple[list[int], ...] = [], [], []
+        for block, layer in enumerate(layout_of(metadata, self.layers).blocks):
+            kinds[2 if layer in recurrent else layer in windowed].append(block)
+        self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
+        sample = self._context.read_sequence(self._passing).tobytes()
+        self.release(self._passing)
+        return SequenceFormat(sample, self._passing, kinds[: 2 if windowed else 1], kinds[2])
+
+    def blocks_of(self, layers: LayerRange) -> dict[int, int]:
+        """The blocks that hold some of ``layers``, each with its index in ``layers``."""
+        numbers = enumerate(self._blocks, self.layers.start)
+        return {block: layer - layers.start for layer, block in numbers if layer in layers}
+
+    def read(self, sequence: int, start: int, end: int) -> tuple[dict[int, Array], dict[int, bytes]]:
+        """The planes of positions ``[start, end)`` and the current snapshots, by block."""
+        form = self.format
+        self._context.share(sequence, self._passing, start, end)
+        data = self._context.read_sequence(self._passing)
+        self._context.forget(self._passing)
+        if found := form.split(data, start, end - start):
+            return found
+        if end - start == 1:
+            raise EngineFailed(f"llama.cpp has no keys for position {start}")
+        # The library leaves out what lies beyond a sliding window, counted from the last position that it is asked for.
+        (early, _), (late, snapshots) = (
+            self.read(sequence, start, (start + end) // 2),
+            self.read(sequence, (start + end) // 2, end),
+        )
+        return {block: np.concatenate([early[block], late[block]]) for block in early}, snapshots
+
+    def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
+        """Append positions to a sequence that will grow to ``end``. Raises Busy."""
+        blocks = self.blocks_of(layers).items()
+        planes, snapshots = {b: rows.planes[i] for b, i in blocks}, {b: rows.snapshots[i] for b, i in blocks}
+        data, coming = self.format.join(rows.start, rows.n, planes, snapshots), end - rows.start
+        if coming > self._context.cells or not self._context.write_sequence(self._passing, data):
+            self._context.forget(self._passing)
+            self._make_room(coming)
+            if not self._context.write_sequence(self._passing, data):
+                raise Busy("full: no room for the keys and values of a copy")
+        self._context.share(self._passing, sequence, 0)
+        self._context.forget(self._passing)
+        self._lengths[sequence] = rows.start + rows.n
 
     # --- the pool of cells --------------------------------------------------------------------------------------------
 

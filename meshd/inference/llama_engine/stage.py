@@ -18,7 +18,7 @@ import platform
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,10 +26,12 @@ import gguf
 import numpy as np
 
 from meshd import device
-from meshd.errors import Busy, ModelRefused, NeedRows, RangeNotHeld
+from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
+from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.devices import unused_features
-from meshd.inference.llama_engine.library import F16, F32, Array, describe, widen
-from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segments, SegmentSettings
+from meshd.inference.llama_engine.library import F16, F32, VERSION, Array, describe, widen
+from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segment, Segments, SegmentSettings
+from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.stage import Item
 from meshd.models.gguf.architectures import (
     Architecture,
@@ -44,9 +46,9 @@ from meshd.models.gguf.architectures import (
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_SESSIONS: Final = 60  # one more costs a row of logits
+_SESSIONS: Final = 59  # one more costs a row of logits
 _RECURRENT_SESSIONS: Final = (8, 16)  # the library allocates their states at the start; a probe takes five
-_SPARE_SEQUENCES: Final = 4  # `GONE`, stateless calls, and a copy that is made before its source goes
+_SPARE_SEQUENCES: Final = 5  # `GONE`, replication, stateless calls, and a copy that is made before its source goes
 _VALUE_BYTES: Final = {F16: 2, F32: 4}
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _ANSWER_ROWS: Final = (16, 7, 3, 1)
@@ -65,6 +67,7 @@ class LlamaState:
         self.have = 0
         self.sequence: int | None = None
         self._stage = stage
+        self.log_from = 0  # a copy may come without the log of earlier positions
         self._wanted = 0
         self._log: Array | None = None
 
@@ -95,10 +98,12 @@ class LlamaState:
         self._stage.begin_with(self, source, tokens)
         if source._log is not None:
             self._log = source._log[:tokens].copy()
-        self.have = tokens
+        self.have, self.log_from = tokens, source.log_from
 
     def boundary(self, start: int, end: int) -> Array:
         """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
+        if start < min(self.log_from, self.have):
+            raise NeedRows(start)
         if self._log is None or not 0 <= start <= end <= self.have:
             raise NeedRows(0 if self._log is None else self.have)
         return self._log[start:end]
@@ -109,9 +114,10 @@ class LlamaState:
         if self._log is None or len(self._log) < end:
             grown = np.empty((max(end + end // 4, self._wanted), rows.shape[1]), rows.dtype)
             if self._log is not None:
-                grown[:start] = self._log[:start]
+                grown[: len(self._log)] = self._log
             self._log = grown
         self._log[start:end] = rows
+        self.log_from = min(self.log_from, start)
 
 
 class LlamaStage:
@@ -170,7 +176,7 @@ class LlamaStage:
         edges = [layers.start, *sorted({cut for cut in cuts if layers.start < cut < layers.end}), layers.end]
         self._segments = Segments(folder, edges, settings, progress)
         self.entered = layers.start  # where a session last began within the layers
-        self._free = list(range(GONE + 1, settings.sequences))
+        self._free = list(range(GONE + 1, settings.sequences - 1))
         self._released: deque[int] = deque()  # by sessions that are gone; see `_tidy`
         self.layer_ms_1 = self.layer_ms_64 = 0.0
         self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
@@ -302,6 +308,62 @@ class LlamaStage:
                 here = wanted if segment.layers.end >= layers.end else None
                 rows = segment.run(layers, rows, sequences, positions, here, **how)
         return rows
+
+    # --- worker.copies.CopyingStage -----------------------------------------------------------------------------------
+
+    @property
+    def layout(self) -> str:
+        """A position is its keys, then its values, in half precision. Empty where the library's form is not understood."""
+        try:
+            self.sizes(self.layers)
+        except EngineFailed:
+            return ""
+        return f"llama.cpp {VERSION} 1"
+
+    @property
+    def log_bytes(self) -> int:
+        return 4 * self.hidden_size
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [
+            (segment.format.widths.get(block, 0), segment.format.snapshot_bytes.get(block, 0))
+            for segment in self._segments
+            for block in segment.blocks_of(layers)
+        ]
+
+    def is_finite(self, rows: StateRows, /) -> bool:
+        return all_finite(rows.planes, "fp16") and all_finite([rows.log, *rows.snapshots], "fp32")
+
+    def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
+        planes, snapshots = [], []
+        for segment in self._segments_of(part):
+            by_block, states = segment.read(state.sequence, start, end)
+            for block in segment.blocks_of(part):
+                planes.append(memoryview(by_block[block].ravel() if block in by_block else b""))
+                snapshots.append(states.get(block, b""))
+        logged = part.end == state.layers.end < self.num_layers and start >= state.log_from
+        log = state.boundary(start, end).tobytes() if logged else b""
+        return StateRows(
+            start, end - start, planes, memoryview(log), snapshots if end == state.have and any(snapshots) else ()
+        )
+
+    def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
+        sequence, start = self._sequence(state), state.have
+        try:
+            for rows in parts:
+                for segment in self._segments_of(state.layers):
+                    segment.write(sequence, state.layers, rows, end)
+                if rows.log:
+                    state.log(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
+                else:
+                    state.log_from = rows.start + rows.n
+        except BaseException:
+            state.cut_back(start)
+            raise
+        state.have = end
+
+    def _segments_of(self, layers: LayerRange) -> list[Segment]:
+        return [segment for segment in self._segments if segment.layers.overlaps(layers)]
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 

@@ -42,7 +42,9 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
     gc.freeze()
     pages.give_back()
     pages.collapse()
-    return ArrayStage(stage), messages.Loaded(
+    arrays = ArrayStage(stage)
+    return arrays, messages.Loaded(
+        layout=arrays.layout,
         dtype=stage.dtype,
         arith=stage.arith,
         deterministic=stage.deterministic,

@@ -5,7 +5,7 @@ Torch has no unsigned arithmetic and numpy no bfloat16, so bfloat16 rows are pas
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -14,11 +14,13 @@ import numpy as np
 import torch
 
 from meshd import device
-from meshd.dtypes import WIRE_BYTES
+from meshd.dtypes import WIRE_BYTES, wire_dtype
+from meshd.inference.copy_store import StateRows
 from meshd.inference.scheduler import BLOCK_ROWS
 from meshd.inference.torch_engine.kv import SessionState
 from meshd.inference.torch_engine.stage import TorchStage
-from meshd.inference.worker.stage import Array, Item
+from meshd.inference.worker.copies import all_finite
+from meshd.inference.worker.stage import ARRAY_DTYPES, Array, Item
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _AT_ONCE_BYTES: Final = 256 * MB
@@ -36,6 +38,9 @@ class ArrayStage:
         self.layers, self.num_layers = stage.layers, stage.num_layers
         self.hidden_size, self.vocab_size = stage.hidden_size, stage.vocab_size
         self.dtype, self.arith, self.packs = stage.dtype, stage.arith, stage.packs
+        self._wire = wire_dtype(stage.dtype)
+        self.layout = f"torch {self._wire} 1" if stage.packs else ""  # a position is [keys or values, heads, width]
+        self.log_bytes = stage.hidden_size * WIRE_BYTES[self._wire]
 
     def state(self, layers: LayerRange) -> SessionState:
         return self._stage.state(layers)
@@ -58,6 +63,37 @@ class ArrayStage:
 
     def lm_head(self, rows: Array) -> Array:
         return array_of(self._stage.lm_head(tensor_of(rows)))
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [(2 * heads * width * WIRE_BYTES[self._wire], 0) for heads, width in self._stage.kv_shapes(layers)[0]]
+
+    def is_finite(self, rows: StateRows, /) -> bool:
+        return all_finite([*rows.planes, rows.log], self._wire)
+
+    def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
+        buffers = state.buffers[part.start - state.layers.start :][: len(part)]
+        planes = [
+            b"" if held is None else array_of(held)[:, :, start:end].transpose(2, 0, 1, 3).tobytes() for held in buffers
+        ]
+        logged = state.logs and part.end == state.layers.end and start >= state.log_from
+        log = self.boundary(state, start, end).tobytes() if logged else b""
+        return StateRows(start, end - start, [memoryview(plane) for plane in planes], memoryview(log))
+
+    @torch.inference_mode()
+    def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
+        (shapes, whole), held = self._stage.kv_shapes(state.layers), ARRAY_DTYPES[self._wire]
+        if whole:
+            state.room(end, *shapes[0], tensor_of(np.empty(0, held)).dtype)
+        for rows in parts:
+            for layer, (plane, shape) in enumerate(zip(rows.planes, shapes, strict=True)):
+                if plane:
+                    both = tensor_of(np.frombuffer(plane, held)).view(rows.n, 2, *shape).permute(1, 2, 0, 3)
+                    state.put(layer, rows.start, both[0], both[1])
+            state.have = rows.start + rows.n
+            if rows.log:
+                state.log(rows.start, tensor_of(np.frombuffer(rows.log, held)).view(rows.n, -1))
+            else:
+                state.log_from = state.have
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[ArrayStage]:

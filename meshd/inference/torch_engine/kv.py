@@ -49,13 +49,14 @@ def _copy(old: torch.Tensor, axis: int, tokens: int, capacity: int) -> torch.Ten
 class SessionState:
     """One session on one sub-range. ``have`` positions are computed; ``layers`` is the sub-range."""
 
-    __slots__ = ("_log", "_wanted", "have", "layers", "logs", "token_bytes")
+    __slots__ = ("_log", "_wanted", "have", "layers", "log_from", "logs", "token_bytes")
 
     def __init__(self, layers: LayerRange, *, logs: bool, token_bytes: int = 0) -> None:
         self.layers = layers
         self.token_bytes = token_bytes
         self.logs = logs  # False where the range ends the model: nothing goes downstream
         self.have = 0
+        self.log_from = 0  # a copy may come without the log of earlier positions
         self._wanted = 0
         self._log: torch.Tensor | None = None
 
@@ -74,8 +75,8 @@ class SessionState:
     def copy_from(self, source: SessionState, tokens: int) -> None:
         """Copy the first ``tokens`` positions of ``source``, which must have them, into this empty state."""
         if source._log is not None:
-            self._log = _copy(source._log, 0, tokens, self._capacity(tokens))
-        self.have = tokens
+            self._log = _copy(source._log, 0, min(tokens, len(source._log)), self._capacity(tokens))
+        self.have, self.log_from = tokens, source.log_from
 
     @property
     def nbytes(self) -> int:
@@ -84,6 +85,8 @@ class SessionState:
 
     def boundary(self, start: int, end: int) -> torch.Tensor:
         """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
+        if start < min(self.log_from, self.have):
+            raise NeedRows(start)
         if self._log is None or not 0 <= start <= end <= self.have:
             raise NeedRows(self.have if self.logs else 0)
         return self._log[start:end]
@@ -96,6 +99,7 @@ class SessionState:
         if self._log is None or len(self._log) < end:
             self._log = grown(self._log, rows, 0, self._capacity(end))
         self._log[start:end] = rows
+        self.log_from = min(self.log_from, start)
 
     def _capacity(self, end: int) -> int:
         return capacity_for(max(end, self._wanted))

@@ -66,6 +66,7 @@ class TorchStage:
         touch(named, lambda done: report(0.9 * done))
         self._passes = Passes(skeleton)
         self._token_bytes: dict[LayerRange, int] = {}
+        self._shapes: dict[LayerRange, tuple[list[tuple[int, int]], bool]] = {}
         self._typed_caches = True
         self._row_by_row = False
         self._widens = False
@@ -87,6 +88,11 @@ class TorchStage:
         self._check(layers)
         kind = PackedState if self.packs else SingleState
         return kind(layers, logs=layers.end < self.num_layers, token_bytes=self._token_bytes_of(layers))
+
+    def kv_shapes(self, layers: LayerRange) -> tuple[list[tuple[int, int]], bool]:
+        """For packed sessions: each layer's heads and their width, and whether all layers share one buffer."""
+        self.state(layers)
+        return self._shapes[layers]
 
     @torch.inference_mode()
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool = True) -> list[torch.Tensor]:
@@ -442,6 +448,8 @@ class TorchStage:
         if self.packs:
             packed = PackedState(layers, logs=False)
             self._packed_residual(layers, [Item(packed, 0, 2, 0, 2, rows[:2])])
+            shapes = [(0, 0) if held is None else (held.shape[1], held.shape[3]) for held in packed.buffers]
+            self._shapes[layers] = shapes, packed.whole is not None
             return log + packed.nbytes // GRAIN_TOKENS
         cache = self._cache_of(SingleState(layers, logs=False), layers)
         self._passes.residual(layers, rows, torch.arange(n)[None], cache)

@@ -22,7 +22,20 @@ import trio
 from meshd import device
 from meshd.dtypes import WIRE_BYTES
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
-from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run, Settle, Withdraw
+from meshd.inference.engine import (
+    BeginCopy,
+    EngineHealth,
+    EngineInfo,
+    Export,
+    Exported,
+    Opening,
+    Ran,
+    Restore,
+    Run,
+    Settle,
+    StorePiece,
+    Withdraw,
+)
 from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
@@ -176,6 +189,7 @@ class WorkerEngine:
             layer_ms_64=loaded.layer_ms_64,
             warnings=loaded.warnings,
             rewinds=loaded.rewinds,
+            layout=loaded.layout,
         )
         engine = cls(child, link, info)
         nursery.start_soon(engine._settle_orphans)
@@ -264,14 +278,35 @@ class WorkerEngine:
         return messages.Rows.read_untrusted(await self._call(request.message())).rows
 
     async def open(self, opening: Opening) -> int:
-        return messages.Positions.read_untrusted(await self._call(opening.message())).have
+        return await self._positions(opening)
+
+    async def export(self, ask: Export) -> Exported:
+        return Exported.read_untrusted(await self._call(ask.message()))
+
+    async def begin_copy(self, ask: BeginCopy) -> int:
+        return await self._positions(ask)
+
+    async def store(self, ask: StorePiece) -> int:
+        return await self._positions(ask)
+
+    async def restore(self, ask: Restore) -> int:
+        return await self._positions(ask)
+
+    async def _positions(self, request: Packed) -> int:
+        return messages.Positions.read_untrusted(await self._call(request.message())).have
 
     def drop(self, session: SessionId) -> None:
         """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""
+        self._notify(messages.DropSession(session))
+
+    def end_copy(self, session: SessionId, *, keep: bool) -> None:
+        self._notify(messages.EndCopy(session, keep))
+
+    def _notify(self, notice: Packed) -> None:
         if not self._alive:
             return
         with contextlib.suppress(MeshdError):  # the session is then evicted later, as idle
-            self._link.start(messages.DropSession(session).message(), last=True).tell(_nothing)
+            self._link.start(notice.message(), last=True).tell(_nothing)
 
     async def aclose(self) -> None:
         self._closing = True

@@ -18,7 +18,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, cast
 
 import numpy as np
 
@@ -34,10 +34,17 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import Choice, Opening, Ran, Run, most_rows
+from meshd.inference.engine import (
+    Choice,
+    Opening,
+    Ran,
+    Restore,
+    Run,
+    most_rows,
+)
 from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
-from meshd.inference.worker import messages, pages
+from meshd.inference.worker import copies, messages, pages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
@@ -97,6 +104,7 @@ class Loop:
         clock: Callable[[], float] = time.monotonic,
         *,
         ms_64: float = 0.0,
+        copying: bool = False,
     ) -> None:
         self._stage = stage
         self._answers = answers
@@ -127,6 +135,9 @@ class Loop:
             config.prefix_bytes if stage.packs else 0, config.prefix_ttl_s
         )
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
+        self._copies = (
+            copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config.digest) if copying else None
+        )
 
     def run_forever(self) -> None:
         """Run until the daemon is gone (EOFError)."""
@@ -220,6 +231,10 @@ class Loop:
                     if len(self._stateless) >= _MAX_STATELESS:
                         raise Busy(f"{_MAX_STATELESS} stateless calls wait already")
                     self._stateless.append(call)
+                case kind if kind in copies.KINDS and self._copies is not None:
+                    if kind == Restore.KIND:
+                        self._void_ahead()
+                    self._answers.reply(call.stream, self._copies.answer(call.message, self._clock()))
                 case kind:
                     raise PeerError(f"an engine worker does not know {kind!r}")
         except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
@@ -248,6 +263,16 @@ class Loop:
     def _known(self, run: Run, rows: Array) -> Array | None:
         """Return the cached output if ``run`` is the bit-identical last row of a cached prompt."""
         last = self._sessions.recall(run.session, run.layers, run.start) if run.n == run.emit == 1 else None
+        session = self._sessions.get(run.session, run.layers)
+        if (
+            session
+            and session.latest
+            and run.n == run.emit == 1
+            and session.latest[0] == run.start == session.state.have - 1
+        ):
+            last = session.latest[
+                1
+            ]  # a failover sends the step again, and a recurrent state would be lost by going back
         if last is None or last.drawn != (run.sampling is not None) or not np.array_equal(last.row, rows):
             return None
         return last.output
@@ -332,7 +357,7 @@ class Loop:
             return 0
         now = self._clock()
         self._ahead = _Ahead(run.session, item, logits, (now - began) * 1e3)
-        self._sessions.touch(run.session, now)
+        self._sessions.touch(run.session, run.layers, now)
         self._window.ticked([run.session], now, now - began, alone=True)
         self._vitals.rows += 1
         return 1
@@ -378,6 +403,8 @@ class Loop:
                 self._fail(piece.tag, error)
         if not ready:
             return 0
+        if self._copies is not None:
+            self._copies.store.trim()
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
@@ -410,8 +437,7 @@ class Loop:
             run.layers,
             start=start,
             n=run.n - piece.first,
-            prompt_len=run.prompt_len,
-            reserve_tokens=run.reserve_tokens,
+            reserve_tokens=max(run.prompt_len, run.reserve_tokens),
             now=self._clock(),
         )
         rows = running.rows[piece.first : piece.first + piece.n]
@@ -420,7 +446,7 @@ class Loop:
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]
         run = running.run
-        self._sessions.touch(run.session, self._clock())
+        self._sessions.touch(run.session, run.layers, self._clock())
         self._vitals.rows += piece.n
         running.began = began if running.began is None else running.began
         running.compute_ms += took_ms
@@ -428,7 +454,11 @@ class Loop:
         end = piece.first + piece.n
         if piece.emit:
             row = running.rows[end - 1 : end]
-            self._sessions.remember(run.session, run.start + end - 1, lambda: _last_row(row, output[-1:], run))
+            self._sessions.remember(
+                run.session, run.layers, run.start + end - 1, lambda: _last_row(row, output[-1:], run)
+            )
+            if not self._stage.packs and (session := self._sessions.get(run.session, run.layers)):
+                session.latest = run.start + end - 1, _last_row(row, output[-1:], run)
             self._put_out(running, output, run.start + end)
         if piece.last:
             self._answer(piece.tag, running)

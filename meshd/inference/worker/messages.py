@@ -63,6 +63,7 @@ class Loaded(Packed, frozen=True):
     private_bytes: int  # weights that were copied instead of mapped
     warnings: tuple[str, ...]
     rewinds: bool = True  # a session can be truncated at any position
+    layout: str = ""  # `CopyingStage.layout`, for a stage that is one
 
 
 class LoadProgress(Packed, frozen=True):
@@ -87,6 +88,15 @@ class DropSession(Packed, frozen=True):
     KIND = "drop"
 
     session: SessionName
+
+
+class EndCopy(Packed, frozen=True):
+    """`Engine.end_copy`. The reply is the end of the stream."""
+
+    KIND = "end_copy"
+
+    session: SessionName
+    keep: bool
 
 
 class ReadBoundary(Packed, frozen=True):

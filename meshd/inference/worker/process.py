@@ -93,7 +93,7 @@ def _loop(
 ) -> Loop:
     from meshd.inference.worker.loop import Loop  # noqa: PLC0415  # brings numpy: as above
 
-    return Loop(stage, link, config, vitals, ms_64=loaded.layer_ms_64 * len(config.layers))
+    return Loop(stage, link, config, vitals, ms_64=loaded.layer_ms_64 * len(config.layers), copying=bool(loaded.layout))
 
 
 class _Progress:

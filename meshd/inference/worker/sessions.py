@@ -4,7 +4,7 @@ Independent of tensors and clocks. A given factory makes each session's state (K
 
 Rules:
 
-* A session's first run reserves its prompt and ``reserve_tokens``. It then grows by `GROW_TOKENS`. Grants are never revoked, so a
+* A session's first run reserves ``reserve_tokens`` in all. It then grows by `GROW_TOKENS`. Grants are never revoked, so a
   new session cannot stop a running answer. A refusal raises Busy ("full" for growth).
 * When space is needed, sessions idle for `IDLE_S` are evicted in LRU order. This costs only time: the next step gets NeedRows,
   and the rows are re-sent.
@@ -12,7 +12,7 @@ Rules:
   later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a retry resumes there.
 * The prefix cache uses only spare memory. It is evicted before any session is evicted or refused.
 * A complete prompt is cached with its last output. A repeat (a retry, another seed) with the same row computes nothing.
-* A session has one state. A run with other layers (a changed route) replaces it.
+* A session has one state for each range: a node may be two hops of a route. A run of overlapping layers replaces a state.
 
 Invariant: charges stay within the budget unless a state outgrows its reservation, when it is charged its real size. Units: bytes,
 tokens, seconds.
@@ -61,6 +61,7 @@ class State(Protocol):
         ...
 
 
+_Key = tuple[SessionId, LayerRange]
 StateT = TypeVar("StateT", bound=State)
 
 
@@ -92,6 +93,7 @@ class WorkerSession(Generic[StateT]):
     charge_bytes: int
     last_used: float
     last: LastRow | None = None
+    latest: tuple[int, LastRow] | None = None  # of a state that cannot be truncated: its last position
 
     @property
     def nbytes(self) -> int:
@@ -109,20 +111,19 @@ class Sessions(Generic[StateT]):
         prefixes: PrefixCache[Prompt[StateT]] | None = None,
     ) -> None:
         self.prefixes: PrefixCache[Prompt[StateT]] = PrefixCache(0, 0.0) if prefixes is None else prefixes
-        self._prompts: OrderedDict[SessionId, PrefixKeys] = OrderedDict()
+        self._prompts: OrderedDict[_Key, PrefixKeys] = OrderedDict()
         self.budget_bytes = budget_bytes
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
-        self._table: OrderedDict[SessionId, WorkerSession[StateT]] = OrderedDict()  # in LRU order
+        self._table: OrderedDict[_Key, WorkerSession[StateT]] = OrderedDict()  # in LRU order
 
     def __len__(self) -> int:
         return len(self._table)
 
     def get(self, session: SessionId, layers: LayerRange) -> WorkerSession[StateT] | None:
         """The session's state over exactly these layers, if it is here."""
-        found = self._table.get(session)
-        return found if found is not None and found.layers == layers else None
+        return self._table.get((session, layers))
 
     def begin(
         self, session: SessionId, layers: LayerRange, chain: PrefixKeys, *, most: int, tokens: int, now: float
@@ -131,9 +132,9 @@ class Sessions(Generic[StateT]):
 
         Returns 0 if memory is short: only the first run can be refused. An identical prompt is restored in full, for `recall`.
         """
-        if session in self._table:
+        if (session, layers) in self._table:
             return 0
-        self._prompts[session] = chain
+        self._prompts[session, layers] = chain
         while len(self._prompts) > MAX_PROMPTS:
             self._prompts.popitem(last=False)
         found = self.prefixes.find(chain, now)
@@ -146,19 +147,19 @@ class Sessions(Generic[StateT]):
             return 0
         made.state.copy_from(kept.state, have)
         made.last = kept.last if have == chain.tokens else None
-        self.touch(session, now)
+        self.touch(session, layers, now)
         return min(have, most)
 
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
         """Return the cached output of ``position``, if that is the prompt's last and is computed."""
-        found, chain = self.get(session, layers), self._prompts.get(session)
+        found, chain = self.get(session, layers), self._prompts.get((session, layers))
         if found is None or chain is None or not position + 1 == chain.tokens <= found.state.have:
             return None
         return found.last
 
-    def remember(self, session: SessionId, position: int, last: Callable[[], LastRow]) -> None:
+    def remember(self, session: SessionId, layers: LayerRange, position: int, last: Callable[[], LastRow]) -> None:
         """Store ``last()`` if the computed ``position`` ends a prompt that will be cached."""
-        found, chain = self._table.get(session), self._prompts.get(session)
+        found, chain = self.get(session, layers), self._prompts.get((session, layers))
         if found is not None and chain is not None and position + 1 == chain.tokens and self.prefixes.keeps:
             found.last = last()
 
@@ -169,51 +170,61 @@ class Sessions(Generic[StateT]):
         *,
         start: int,
         n: int,
-        prompt_len: int,
         reserve_tokens: int,
         now: float,
     ) -> WorkerSession[StateT]:
         """Return the session, truncated at ``start``, with room up to ``start + n``. Raises NeedRows, Busy."""
-        found = self._table.get(session)
-        if found is not None and found.layers != layers:
-            self._forget(session)
-            found = None
+        found = self.get(session, layers)
+        if found is None:
+            for key in [key for key in self._table if key[0] == session and key[1].overlaps(layers)]:
+                self._forget(key)
         if start > (have := found.state.have if found else 0):
             raise NeedRows(have)
         if found is None:
-            found = self._admit(session, layers, max(start + n, prompt_len + reserve_tokens), now)
+            found = self._admit(session, layers, max(start + n, reserve_tokens), now)
         elif start + n > found.tokens:
             self._grow(session, found, start + n, now)
         found.last_used = now
-        self._table.move_to_end(session)
+        self._table.move_to_end((session, layers))
         found.state.truncate(start)
         if found.state.have < start:
             raise NeedRows(found.state.have)
         return found
 
-    def touch(self, session: SessionId, now: float) -> None:
+    def touch(self, session: SessionId, layers: LayerRange, now: float) -> None:
         """Mark the session as used and charge its real size."""
-        found = self._table.get(session)
+        found = self.get(session, layers)
         if found is None:
             return
         found.last_used = now
-        self._table.move_to_end(session)
+        self._table.move_to_end((session, layers))
         self._charge(found, max(found.charge_bytes, found.nbytes))
 
     def drop(self, session: SessionId) -> bool:
         """Free an ended session and cache the computed part of its prompt. False if it is unknown."""
-        prompt = self._prompts.pop(session, PrefixKeys())
-        found = self._forget(session)
-        if found is not None:
+        prompts = {key: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
+        ended = {key: found for key, found in self._table.items() if key[0] == session}
+        for key, found in ended.items():
+            self._forget(key)
+            prompt = prompts.get(key, PrefixKeys())
             chain = self.prefixes.fitting(prompt.computed(found.state.have), self._new(found.layers).bytes_for)
             self._keep(found, chain, found.last if chain is prompt else None)
-        return found is not None
+        return bool(ended)
 
-    def _forget(self, session: SessionId) -> WorkerSession[StateT] | None:
-        found = self._table.pop(session, None)
+    def rename(self, old: SessionId, new: SessionId, layers: LayerRange) -> None:
+        """Give the state of one session, with its reservation, to another."""
+        self._forget((new, layers))
+        self._table[new, layers] = self._table.pop((old, layers))
+
+    @property
+    def spare_bytes(self) -> int:
+        """What neither sessions nor the prefix cache take of the budget."""
+        return self.budget_bytes - self.used_bytes - self.prefixes.used_bytes
+
+    def _forget(self, key: _Key) -> None:
+        found = self._table.pop(key, None)
         if found is not None:
             self.used_bytes -= found.charge_bytes
-        return found
 
     def _keep(self, ended: WorkerSession[StateT], chain: PrefixKeys, last: LastRow | None) -> None:
         """Cache a copy, because the session's own buffers are sized for its longest possible answer."""
@@ -231,14 +242,12 @@ class Sessions(Generic[StateT]):
         """
         self.prefixes.expire(now)
         gone = [
-            session
-            for session, found in self._table.items()
-            if now >= found.last_used + SILENT_S and session not in waiting
+            key for key, found in self._table.items() if now >= found.last_used + SILENT_S and key[0] not in waiting
         ]
-        for session in gone:
-            self._forget(session)
-            self._prompts.pop(session, None)
-        return gone
+        for key in gone:
+            self._forget(key)
+            self._prompts.pop(key, None)
+        return [session for session, _ in gone]
 
     def _admit(self, session: SessionId, layers: LayerRange, tokens: int, now: float) -> WorkerSession[StateT]:
         state = self._new(layers)
@@ -250,7 +259,7 @@ class Sessions(Generic[StateT]):
             )
         state.reserve(tokens)
         made = WorkerSession(layers, state, tokens, 0, now)
-        self._table[session] = made
+        self._table[session, layers] = made
         self._charge(made, charge)
         return made
 
@@ -273,16 +282,16 @@ class Sessions(Generic[StateT]):
         missing = self.used_bytes + self.prefixes.used_bytes + needed - self.budget_bytes
         if missing > 0:
             missing -= self.prefixes.release(missing)
-        going: list[SessionId] = []
-        for session, found in self._table.items():
+        going: list[_Key] = []
+        for key, found in self._table.items():
             if missing <= 0 or now < found.last_used + IDLE_S:
                 break
-            if session != keep:
-                going.append(session)
+            if key[0] != keep:
+                going.append(key)
                 missing -= found.charge_bytes
         if missing > 0:
             return False
-        for session in going:
-            self._forget(session)
+        for key in going:
+            self._forget(key)
             self.evicted += 1
         return True

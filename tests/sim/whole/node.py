@@ -25,6 +25,7 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.node.listen import Sockets
 from meshd.node.load_stage import StageLoader
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
+from tests.copies.faults import spoil
 from tests.sim.whole.net import Listener, Net
 from tests.sim.whole.world import NODE, Processes
 
@@ -46,6 +47,7 @@ class Disk:
         self._rng = rng
         self.slowest_s = rng.choice([0.0, 2.0, 8.0])
         self.failing = rng.choice([0.0, 0.0, 0.1])
+        self.spoilt_copies = rng.choice([0.0, 0.0, 0.3])
         self.wrong = False  # what it computes
 
     async def read(self, progress: Callable[[str, float], None]) -> None:
@@ -67,6 +69,7 @@ class SlowLoader(StageLoader):
         engine = await super().__call__(layers, generation, progress)
         if disk.wrong and isinstance(engine, HashEngine):
             engine._stage._layer.reverse()
+        spoil(engine, disk._rng, share=disk.spoilt_copies)
         return engine
 
 

@@ -259,6 +259,7 @@ class Room:
             if daemon is None:
                 continue
             for what, count in (
+                ("hops that are copied", len(daemon.copies._sender._replicated)),
                 ("requests", daemon.app.in_flight),
                 ("answers", daemon.chain.in_flight),
                 ("sessions", daemon.chain.sessions),

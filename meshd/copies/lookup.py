@@ -1,0 +1,217 @@
+"""The distributed prefix cache: a new session starts from the state that this node or a peer has of its tokens.
+
+A hop looks in this order, and each source continues the one before:
+1. its engine's prefix cache;
+2. its running sessions and its copies;
+3. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
+
+A fetch measures itself: it goes on only while positions arrive faster than this engine computes them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.chain.hops import HopTable, Kept
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
+from meshd.copies.catalog import Catalog, Holding, best_match
+from meshd.copies.messages import MAX_PLACES, FetchState, Locate, Located, StatePiece
+from meshd.copies.pacing import RateLimit
+from meshd.copies.placement import StateAt, compatible, cover, holders
+from meshd.copies.settings import CopySettings
+from meshd.copies.standby import Standby
+from meshd.directory import Member, Roster
+from meshd.errors import Busy, MeshdError
+from meshd.inference.engine import BeginCopy, Engine, Export, Opening, Restore, StorePiece
+from meshd.links.interface import Links, Stream
+from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
+
+WORTH_S: Final = 0.1
+LOCATE_S: Final = 0.25  # the longest wait for a peer's answer
+GRACE: Final = 0.25  # the share of the compute time that a lookup may lose
+SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for this long
+MAX_ASKED: Final = 16
+MAX_SERVED: Final = 4  # fetches at once
+_PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
+_SEND_S: Final = 20.0
+
+
+class StateLookup:
+    """Both sides of `Locate` and `FetchState`."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: Links,
+        *,
+        hops: HopTable,
+        standby: Standby,
+        limit: RateLimit,
+        settings: CopySettings,
+        counters: Counter[str],
+    ) -> None:
+        self.prompts = Catalog()  # of ended sessions, which the engine's prefix cache may have
+        self._roster, self._links, self._hops, self._standby = roster, links, hops, standby
+        self._limit, self._settings, self._counters = limit, settings, counters
+        self._slow_until: dict[NodeId, float] = {}
+        self._serving = trio.CapacityLimiter(MAX_SERVED)
+        self._rng = random.SystemRandom()
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        """Start a session with as much state as can be had. ``alive`` is called while a fetch makes progress."""
+        kept = await self._open_here(engine, opening, wanted, adopt=True)
+        row_s = engine.info.layer_ms_64 * len(opening.layers) / 64_000
+        if not self._reuses(engine, wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
+            return kept
+        alive()
+        with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
+            return await self._fetch(engine, opening, wanted, kept=kept, row_s=row_s, alive=alive)
+        return kept
+
+    def _reuses(self, engine: Engine, wanted: Transcript) -> bool:
+        return engine.info.rewinds and (wanted.answered or self._settings.keep_s > 0)
+
+    def _running(self) -> list[Holding]:
+        return [Holding(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
+
+    async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
+        kept, layers, arith = Kept(await engine.open(opening)), opening.layers, engine.info.arith
+        running = [one for one in self._running() if layers in one.parts]
+        end, found = best_match([*running, *self._standby.catalog.values()], wanted, layers, arith)
+        end = min(end, wanted.end - 1)  # the last row is computed, to draw a token
+        if found is None or end <= kept.have or not self._reuses(engine, wanted):
+            return kept
+        # The session of a dead entry is taken over, not copied: its memory may be all that there is.
+        move = adopt and end > wanted.prompt_len and self._hops.orphaned(found.session)
+        ask = Restore(opening.session, layers, found.session, kept.have, end, wanted.prompt_len, opening.reserve_tokens)
+        ask = structs.replace(ask, running=found in running, move=move)
+        return await self._restore(engine, ask, kept, found.foreign(arith))
+
+    async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
+        if self._hops.hop(ask.session, ask.layers) is not None:  # the entry stopped waiting and sent steps
+            return kept
+        have = await engine.restore(ask)
+        return Kept(have, foreign or kept.foreign) if have else kept
+
+    # --- asking peers ---------------------------------------------------------------------------------------------------
+
+    async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> list[StateAt]:
+        """What ``members`` have, as far as they answer within ``limit_s``."""
+        found, message = list[StateAt](), ask.message()
+
+        async def one(node: NodeId) -> None:
+            with contextlib.suppress(MeshdError):
+                stream = await (await self._links.get(node)).open(message)
+                try:
+                    if answer := await stream.receive():
+                        found.extend(StateAt(node, *place) for place in Located.read_untrusted(answer).places)
+                finally:
+                    stream.cancel()
+
+        with trio.move_on_after(min(LOCATE_S, limit_s)):
+            async with trio.open_nursery() as nursery:
+                for member in list(members)[:MAX_ASKED]:
+                    nursery.start_soon(one, member.node_id)
+        return found
+
+    async def _fetch(
+        self,
+        engine: Engine,
+        opening: Opening,
+        wanted: Transcript,
+        *,
+        kept: Kept,
+        row_s: float,
+        alive: Callable[[], None],
+    ) -> Kept:
+        directory, info, layers, now = self._roster.directory, engine.info, opening.layers, trio.current_time()
+        self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
+        peers = {
+            member.node_id: member
+            for member in holders(directory, info.spec.digest, layers)
+            if compatible(directory, member) and member.node_id not in self._slow_until
+            if wanted.answered or member.advert.offer.arith == info.arith
+        }
+        grace_s = GRACE * row_s * (wanted.end - kept.have)
+        parts = cover(await self.locate(peers.values(), Locate(info.spec.digest, wanted), grace_s), layers)
+        end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
+        if (end - kept.have) * row_s < WORTH_S:
+            return kept
+        session = SessionId(f"{self._rng.getrandbits(128):032x}")
+        try:
+            await engine.begin_copy(BeginCopy(session, layers, first=kept.have))
+            for part, place in parts:
+                ask = FetchState(session, wanted, place.layers, part, kept.have, end)
+                end = await self._pull(engine, place.node, ask, row_s * len(part) / len(layers), alive)
+                if end <= kept.have:
+                    return kept
+            self._counters["fetched_tokens"] += end - kept.have
+            foreign = next(
+                (place.node for _, place in parts if peers[place.node].advert.offer.arith != info.arith), None
+            )
+            restore = Restore(
+                opening.session, layers, session, kept.have, end, wanted.prompt_len, opening.reserve_tokens
+            )
+            return await self._restore(engine, restore, kept, foreign)
+        finally:
+            engine.end_copy(session, keep=False)
+
+    async def _pull(
+        self, engine: Engine, node: NodeId, ask: FetchState, row_s: float, alive: Callable[[], None]
+    ) -> int:
+        """Store pieces while they come faster than computing; return how far they reach."""
+        have, grace_s = ask.start, max(WORTH_S, GRACE * row_s * (ask.end - ask.start))
+        with trio.move_on_after(grace_s) as race, contextlib.suppress(MeshdError):
+            stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
+            try:
+                while have < ask.end and (message := await stream.receive()):
+                    piece = StorePiece(ask.session, ask.part, have, StatePiece.read_untrusted(message).piece)
+                    have = await self._standby.store(engine, piece)
+                    race.deadline = min(race.deadline + (have - piece.start) * row_s, trio.current_time() + 2 * grace_s)
+                    alive()
+            finally:
+                stream.cancel()
+        if race.cancelled_caught:
+            self._slow_until[node] = trio.current_time() + SLOW_S
+        return min(have, ask.end)
+
+    # --- answering peers ------------------------------------------------------------------------------------------------
+
+    def places(self, engine: Engine, ask: Locate) -> Located:
+        """What this node has of a transcript, computed in its own arithmetic or, for a resume, in any."""
+        most: Counter[LayerRange] = Counter()
+        if ask.digest == engine.info.spec.digest and self._reuses(engine, ask.transcript):
+            for one in (*self._running(), *self._standby.catalog.values(), *self.prompts.values()):
+                usable = one.usable(ask.transcript, engine.info.arith)
+                most |= Counter(
+                    {part: min(usable, have) for part, have in one.parts.items() if engine.info.layers.covers(part)}
+                )
+        return Located(most.most_common(MAX_PLACES))
+
+    async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
+        """Start a passing session from the state that is here, and send it."""
+        if not self._serving.available_tokens or self._hops.entry_of(ask.session):
+            raise Busy("too many fetches run here")
+        wanted, at, size = ask.transcript, ask.start, _PIECE_BYTES[0]
+        opening = Opening(ask.session, ask.layers, wanted.tenant, wanted.ids[: 4 * wanted.prompt_len], 0)
+        async with self._serving:
+            try:
+                kept = await self._open_here(engine, opening, wanted, adopt=False)
+                while (
+                    at < min(kept.have, ask.end) and kept.foreign is None
+                ):  # the peer takes it for this node's arithmetic
+                    made = await engine.export(Export(ask.session, ask.layers, ask.part, at, ask.end, size))
+                    await trio.sleep_until(self._limit.book(len(made.piece), trio.current_time()))
+                    with trio.fail_after(_SEND_S):
+                        await stream.send(StatePiece(made.piece).message())
+                    self._counters["copy_sent_bytes"] += len(made.piece)
+                    at, size = made.end, min(2 * size, _PIECE_BYTES[1])
+            finally:
+                engine.drop(ask.session)

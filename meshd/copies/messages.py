@@ -1,0 +1,87 @@
+"""The messages of KV cache replication. They go only to nodes whose advert has the same layout. Pure.
+
+* `CopyOffer`, then any number of `Fragment`: a hop to its standby, on the bulk connection. Each is answered with an `Ack`.
+* `Locate`, answered with `Located`: which state does a node have of this transcript?
+* `FetchState`, answered with one `StatePiece` after another, on the bulk connection.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from meshd.chain.transcript import Transcript
+from meshd.links.codec import Digest, HexSessionId, Packed, Position
+from meshd.vocabulary import LayerRange
+
+MAX_FRAGMENT_BYTES: Final = 512 << 10
+MAX_PLACES: Final = 16
+
+
+class CopyOffer(Packed, frozen=True):
+    """Asks a standby to keep ``layers`` of a session."""
+
+    KIND = "copy.offer"
+
+    session: HexSessionId
+    layers: LayerRange
+    transcript: Transcript
+
+
+class Fragment(Packed, frozen=True):
+    """The next bytes of a piece. The last fragment of a piece has ``tokens``: what is new in the transcript."""
+
+    KIND = "copy.fragment"
+
+    data: Annotated[bytes, Meta(max_length=MAX_FRAGMENT_BYTES)]
+    tokens: Transcript | None = None
+
+
+class Ack(Packed, frozen=True):
+    """The standby has stored the positions before ``have``."""
+
+    KIND = "copy.ack"
+
+    have: Position
+
+
+class Locate(Packed, frozen=True):
+    """Asks which state a node has of ``transcript``."""
+
+    KIND = "copy.locate"
+
+    digest: Digest
+    transcript: Transcript
+
+
+class Located(Packed, frozen=True):
+    """Layer ranges, each with the number of positions that the node has of it."""
+
+    KIND = "copy.located"
+
+    places: Annotated[list[tuple[LayerRange, Position]], Meta(max_length=MAX_PLACES)]
+
+
+class FetchState(Packed, frozen=True):
+    """Asks for positions ``[start, end)`` of ``part``, from the state that the node has of ``layers``.
+
+    ``session`` is a new id, which the pieces carry.
+    """
+
+    KIND = "copy.fetch"
+
+    session: HexSessionId
+    transcript: Transcript
+    layers: LayerRange
+    part: LayerRange
+    start: Position
+    end: Position
+
+
+class StatePiece(Packed, frozen=True):
+    """One piece as the engine exported it."""
+
+    KIND = "copy.piece"
+
+    piece: bytes

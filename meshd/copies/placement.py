@@ -1,0 +1,92 @@
+"""Replica placement: which nodes keep the copies of a hop, and which serve a fetch. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from meshd.directory import Directory, Member
+from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route, SessionId
+
+
+@dataclass(frozen=True, slots=True)
+class StateAt:
+    """A node has the first ``have`` positions of ``layers``."""
+
+    node: NodeId
+    layers: LayerRange
+    have: int
+
+
+def compatible(directory: Directory, member: Member) -> bool:
+    """Whether this node exchanges state with ``member``: it is admitted, and has the same model and layout."""
+    if directory.me is None or member.admitted is not True:
+        return False
+    mine, theirs = directory.me.advert.offer, member.advert.offer
+    return bool(mine.layout) and (mine.digest, mine.layout) == (theirs.digest, theirs.layout)
+
+
+def standbys(
+    directory: Directory,
+    session: SessionId,
+    layers: LayerRange,
+    *,
+    current: Collection[NodeId],
+    avoid: Collection[NodeId],
+) -> Route:
+    """The standbys of this node's hop ``layers``, in order. Layers without another replica are left out.
+
+    For each next layer, the best replica is the one that
+    1. has the same arithmetic;
+    2. is a ``current`` standby, because a change copies everything again;
+    3. is neither suspect nor jammed;
+    4. reaches furthest;
+    5. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
+    """
+    arith = directory.me.advert.offer.arith if directory.me else ""
+    held = [
+        (member, member.advert.offer.layers)
+        for member in directory.peers
+        if member.routable
+        and member.advert.offer.layers
+        and compatible(directory, member)
+        and member.node_id not in avoid
+    ]
+
+    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, int, bytes]:
+        member, end = pair[0], min(pair[1].end, layers.end)
+        lot = hashlib.sha256(f"{session}{member.node_id}".encode()).digest()
+        return member.advert.offer.arith == arith, member.node_id in current, not member.last_resort, end, lot
+
+    hops, at = [], layers.start
+    while at < layers.end:
+        best = max((pair for pair in held if at in pair[1]), key=rank, default=None)
+        end = at + 1 if best is None else min(best[1].end, layers.end)
+        if best is not None:
+            hops.append(Hop(best[0].node_id, LayerRange(at, end), best[0].advert.offer.generation))
+        at = end
+    return tuple(hops)
+
+
+def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
+    """The peers that may have state of ``layers``. A draining node still serves what it has."""
+    return [
+        member
+        for member in directory.peers
+        if member.admitted and member.state in (NodeStatus.ALIVE, NodeStatus.DRAINING)
+        if (offer := member.advert.offer).layout and offer.digest == digest
+        if offer.layers and offer.layers.overlaps(layers)
+    ]
+
+
+def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:
+    """Parts that make up ``layers``, each with the place that has the most of it. Empty if some layer is nowhere."""
+    parts, at = [], layers.start
+    while at < layers.end:
+        best = max((one for one in found if at in one.layers), key=lambda one: (one.have, one.layers.end), default=None)
+        if best is None:
+            return []
+        parts.append((LayerRange(at, min(best.layers.end, layers.end)), best))
+        at = best.layers.end
+    return parts

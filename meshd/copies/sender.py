@@ -1,0 +1,244 @@
+"""The sending side of replication: one task for each hop copies its new positions to its standbys.
+
+Only final positions are copied, never drafts. They are the same whichever attempt or replica computed them, so a late or repeated
+piece does no harm. Pieces go to a peer one at a time; under load they become larger and rarer.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from meshd.chain.hop import HopSession
+from meshd.chain.hops import HopTable
+from meshd.copies.messages import Ack, CopyOffer, Fragment
+from meshd.copies.pacing import INTERVAL_S, Pacer, RateLimit
+from meshd.copies.placement import standbys
+from meshd.copies.settings import CopySettings
+from meshd.directory import Roster
+from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
+from meshd.inference.engine import Engine, Export, Ran, Run
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links, Stream
+from meshd.vocabulary import MB, Hop, NodeId
+
+ACK_S: Final = 20.0  # a standby's engine stores a piece between two of its own steps
+RETRY_S: Final = (1.0, 30.0)  # a standby that failed is left alone for the first; the time doubles up to the second
+PIECE_BYTES: Final = (128 << 10, 4 * MB)
+_PIECE_S: Final = 0.25  # within those bounds, a piece takes this long on its link
+_UNACKED: Final = 16  # fragments
+_SNAPSHOT_MS_PER_MB: Final = 200.0  # compute that must be at stake before a recurrent state is sent again
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Path:
+    """The way to one peer, which all sessions share."""
+
+    pacer: Pacer = field(default_factory=Pacer)
+    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    next_at: float = 0.0
+
+
+@dataclass(slots=True)
+class _Feed:
+    """The stream to one standby, with the positions and tokens that it has."""
+
+    stream: Stream | None = None
+    have: int = 0
+    told: int = 0
+    snapshot_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Replicated:
+    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy."""
+
+    hop: HopSession
+    feeds: dict[Hop, _Feed] = field(default_factory=dict)
+    failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)  # left alone until when, and for how long
+    placed: object = None  # the facts from which the standbys were chosen
+    owed_ms: float = 0.0
+    owed_rows: int = 0
+    slack: float = 1.0
+    due: trio.Event = field(default_factory=trio.Event)
+
+
+class CopySender:
+    """Call `stepped` for every step of this node's engine."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: Links,
+        *,
+        served: ServedModel,
+        hops: HopTable,
+        settings: CopySettings,
+        counters: Counter[str],
+    ) -> None:
+        self.limit = RateLimit(settings.mbit)
+        self._roster, self._links, self._served, self._hops = roster, links, served, hops
+        self._settings, self._counters = settings, counters
+        self._replicated: dict[HopSession, _Replicated] = {}
+        self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
+        self._nursery: trio.Nursery | None = None
+
+    @property
+    def behind(self) -> int:
+        """The positions of running sessions that their standbys lack."""
+        return sum(
+            max(0, one.hop.final - min(feed.have for feed in one.feeds.values()))
+            for one in self._replicated.values()
+            if one.feeds and self._runs(one.hop)
+        )
+
+    async def run(self) -> None:
+        """Send until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None
+
+    def stepped(self, run: Run, ran: Ran | MeshdError) -> None:
+        """Note what a step cost, and wake its hop's task when a copy is due."""
+        hop = self._hops.hop(run.session, run.layers)
+        if hop is None or self._nursery is None or isinstance(ran, MeshdError):
+            return
+        one = self._replicated.get(hop)
+        if one is None:
+            one = self._replicated[hop] = _Replicated(hop)
+            self._place(one)
+            self._nursery.start_soon(self._replicate, one)
+        one.owed_ms += ran.compute_ms / max(1, ran.batch)
+        one.owed_rows += run.n
+        if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
+            one.due.set()
+
+    def hurry(self) -> None:
+        """Copy everything now."""
+        for one in self._replicated.values():
+            one.due.set()
+
+    def _runs(self, hop: HopSession) -> bool:
+        return self._hops.hop(hop.session, hop.layers) is hop
+
+    async def _replicate(self, one: _Replicated) -> None:
+        try:
+            while True:
+                with trio.move_on_after(self._settings.lag_s * min(one.slack, 10.0)):
+                    await one.due.wait()
+                if not self._runs(one.hop):
+                    return
+                one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0
+                self._place(one)
+                end = one.hop.final
+                # Later layers first: the rows between two standbys are in no log, so the later one must not need them.
+                for standby, feed in reversed(list(one.feeds.items())):
+                    await self._try(one, standby, feed, end)
+        finally:
+            del self._replicated[one.hop]
+            for standby in list(one.feeds):
+                _close(one, standby)
+            for node in self._paths.keys() - self._roster.directory.members.keys():
+                del self._paths[node]
+
+    def _place(self, one: _Replicated) -> None:
+        """Choose the standbys anew if the room has changed, and let the copy lag further while they are busy."""
+        directory, hop, now = self._roster.directory, one.hop, trio.current_time()
+        avoid = {node for node, (until, _) in one.failed.items() if now < until}
+        if one.placed != (directory.version, avoid):
+            one.placed = directory.version, avoid
+            current = {standby.node_id for standby in one.feeds}
+            chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid)
+            for standby in [standby for standby in one.feeds if standby not in chosen]:
+                _close(one, standby)
+            one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}
+            hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
+        healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
+        load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
+        snapshots_mb = sum(feed.snapshot_bytes for feed in one.feeds.values()) / MB
+        one.slack = 1.0 + load + snapshots_mb * _SNAPSHOT_MS_PER_MB / self._settings.lag_ms
+
+    async def _try(self, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
+        engine = self._served.engine
+        if engine is None or feed.have >= end:
+            return
+        try:
+            await self._advance(engine, one.hop, standby, feed, end)
+            if feed.have < end:
+                one.due.set()
+        except NeedRows:
+            pass  # evicted or ended here; the chain fills it again if it goes on
+        except (MeshdError, trio.TooSlowError) as error:
+            _log.debug("no copy of %s at %s: %r", one.hop.session[:8], standby.node_id[:8], error)
+            pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1]))
+            one.failed[standby.node_id] = trio.current_time() + pause_s, pause_s
+            one.placed = None
+            _close(one, standby)
+            one.due.set()
+
+    async def _advance(self, engine: Engine, hop: HopSession, standby: Hop, feed: _Feed, end: int) -> None:
+        """Open the stream, or send one piece."""
+        if feed.stream is None:
+            link = await self._links.get(standby.node_id)
+            feed.told = hop.transcript.end
+            feed.stream = await link.open(CopyOffer(hop.session, standby.layers, hop.transcript).message(), bulk=True)
+            feed.have = await _ack(feed.stream)
+            return
+        path = self._paths[standby.node_id]
+        async with path.turn:
+            size = min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S
+            size = int(min(PIECE_BYTES[1], max(PIECE_BYTES[0], size)))
+            made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
+            rest = await self._send_paced(path, feed.stream, memoryview(made.piece))
+            last, feed.told = Fragment(rest, hop.transcript.since(feed.told)), hop.transcript.end
+            await self._send(path, feed.stream, last)
+            if await _ack(feed.stream) != made.end:
+                raise BadFrame("the standby acknowledged another position")
+        feed.have, feed.snapshot_bytes = made.end, made.snapshot_bytes
+
+    async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
+        """Send all but the last fragment, and return that. Its ack waits for the standby's engine, so it measures nothing."""
+        unacked: list[float] = []
+        while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
+            may_send = len(piece) > size and len(unacked) < _UNACKED
+            if unacked:
+                with trio.move_on_at(path.next_at if may_send else float("inf")):
+                    await _ack(stream)
+                    path.pacer.acked(unacked.pop(0), trio.current_time())
+                    continue
+            unacked.append(await self._send(path, stream, Fragment(bytes(piece[:size]))))
+            piece = piece[size:]
+        return bytes(piece)
+
+    async def _send(self, path: _Path, stream: Stream, fragment: Fragment) -> float:
+        """Send a fragment when it is due; return when that was."""
+        await trio.sleep_until(path.next_at)
+        now, size = trio.current_time(), len(fragment.data)
+        path.next_at = max(now + INTERVAL_S * size / path.pacer.fragment_bytes, self.limit.book(size, now))
+        with trio.fail_after(ACK_S):
+            await stream.send(fragment.message())
+        self._counters["copy_sent_bytes"] += size
+        return now
+
+
+async def _ack(stream: Stream) -> int:
+    with trio.fail_after(ACK_S):
+        message = await stream.receive()
+    if message is None:
+        raise PeerError("the standby ended the stream")
+    return Ack.read_untrusted(message).have
+
+
+def _close(one: _Replicated, standby: Hop) -> None:
+    stream = one.feeds.pop(standby).stream
+    if stream is not None:
+        stream.cancel()

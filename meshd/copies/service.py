@@ -1,0 +1,170 @@
+"""The copy service: connects the sender, the standby and the lookup to the chain and to the streams of peers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from meshd.chain.hop import HopSession
+from meshd.chain.hops import Kept
+from meshd.chain.service import ChainService
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
+from meshd.copies.catalog import Holding
+from meshd.copies.lookup import LOCATE_S, StateLookup
+from meshd.copies.messages import CopyOffer, FetchState, Locate
+from meshd.copies.placement import StateAt, compatible, cover, holders
+from meshd.copies.sender import PIECE_BYTES, CopySender
+from meshd.copies.settings import CopySettings
+from meshd.copies.standby import Standby
+from meshd.directory import Roster
+from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady
+from meshd.eventlog import EventLog
+from meshd.inference.engine import Engine, Export, Opening, StorePiece
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links, Message, Stream
+from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, SessionId
+
+HAND_OVER_S: Final = 5.0  # well within the time for which replicas promise to stay
+_HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
+
+
+class CopyService:
+    """Implements `chain.relay.StateSource`. Run it in a nursery."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        served: ServedModel,
+        chain: ChainService,
+        settings: CopySettings,
+    ) -> None:
+        self.counters: Counter[str] = Counter(
+            copy_sent_bytes=0, copy_received_bytes=0, copy_pieces_rejected=0, fetched_tokens=0
+        )
+        self._roster, self._log, self._served, self._hops, self._settings = roster, log, served, chain.hops, settings
+        self._sender = CopySender(
+            roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
+        )
+        self._standby = Standby(settings, self.counters)
+        self._lookup = StateLookup(
+            roster,
+            links,
+            hops=chain.hops,
+            standby=self._standby,
+            limit=self._sender.limit,
+            settings=settings,
+            counters=self.counters,
+        )
+        if served.copies:
+            chain.use(self)
+            chain.steps.subscribe(self._sender.stepped)
+            chain.hops.ended.subscribe(self._note_prompt)
+            roster.changed.subscribe(lambda _directory: self._expire())
+
+    @property
+    def behind(self) -> int:
+        """``copies_behind`` of ``/status``."""
+        return self._sender.behind
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await self._sender.run()
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``copy.*`` stream."""
+        engine, member = self._served.engine, self._roster.directory.get(peer)
+        if engine is None or not self._served.layout:
+            raise NotReady("this node keeps no copies")
+        try:
+            if message.kind == Locate.KIND:
+                await stream.send(self._lookup.places(engine, Locate.read_untrusted(message)).message())
+            elif member is None or not compatible(self._roster.directory, member):
+                raise NotReady("copies pass only between admitted nodes with the same model and layout")
+            elif message.kind == FetchState.KIND:
+                await self._lookup.serve(engine, FetchState.read_untrusted(message), stream)
+            else:
+                await self._standby.serve(
+                    engine, peer, member.advert.offer.arith, CopyOffer.read_untrusted(message), stream
+                )
+        except BadTensor as error:
+            self._log.emit("bad_copy", level="warning", peer=peer, reason=error.message)
+            raise
+        except trio.TooSlowError:
+            raise DeadlineExceeded("a stream of a copy stood still") from None
+        await stream.end()
+
+    # --- for the chain --------------------------------------------------------------------------------------------------
+
+    def copied(self, session: SessionId, layers: LayerRange) -> int:
+        holding = self._standby.catalog.get(session)
+        return holding.have(layers) if holding else 0
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        return await self._lookup.open(engine, opening, wanted, alive)
+
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> Route:
+        directory, engine, ask = self._roster.directory, self._served.engine, Locate(spec.digest, wanted)
+        found = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, LOCATE_S)
+        if engine is not None and self._served.layout:
+            found += [StateAt(directory.self_id, *place) for place in self._lookup.places(engine, ask).places]
+        usable = {
+            member.node_id: member.advert.offer.generation for member in self._roster.directory.holders(spec.digest)
+        }
+        parts = cover([place for place in found if place.node in usable], spec.whole)
+        return tuple(Hop(place.node, part, usable[place.node]) for part, place in parts)
+
+    def _note_prompt(self, hop: HopSession) -> None:
+        have = min(hop.final, hop.transcript.prompt_len)
+        if have >= BLOCK_TOKENS:
+            until = trio.current_time() + self._settings.keep_s
+            holding = self._lookup.prompts.setdefault(hop.session, Holding(hop.session, hop.transcript, until=until))
+            holding.parts[hop.layers] = have
+
+    def _expire(self) -> None:
+        """Runs whenever the roster is published, which is at least once a second."""
+        directory, now = self._roster.directory, trio.current_time()
+
+        def distrusted(node: NodeId) -> bool:
+            return (member := directory.get(node)) is not None and member.admitted is False
+
+        self._lookup.prompts.expire(now, distrusted)
+        for session in self._standby.catalog.expire(now, distrusted):
+            if self._served.engine is not None:
+                self._served.engine.end_copy(session, keep=False)
+
+    # --- planned changes ------------------------------------------------------------------------------------------------
+
+    async def hand_over(self, old: Engine, new: Engine | None) -> None:
+        """Before ``old`` is closed: let the standbys catch up, and copy the layers that stay here to the ``new`` engine."""
+        if not self._served.layout:
+            return
+        with trio.move_on_after(HAND_OVER_S):
+            await self._copy_across(old, new)
+            while True:
+                self._sender.hurry()
+                await trio.sleep(0.02)
+                if self.behind <= _HAND_OVER_ROWS * len(self._hops):
+                    break
+            await self._copy_across(old, new)
+
+    async def _copy_across(self, old: Engine, new: Engine | None) -> None:
+        if new is None:
+            return
+        for hop in list(self._hops):
+            start, end = max(hop.layers.start, new.info.layers.start), min(hop.layers.end, new.info.layers.end)
+            if start >= end:
+                continue
+            part, final = LayerRange(start, end), hop.final
+            offer = CopyOffer(hop.session, part, hop.transcript)
+            with contextlib.suppress(MeshdError):  # then these layers are computed again
+                async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
+                    while (have := holding.parts[part]) < final:
+                        made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))
+                        holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))

@@ -1,0 +1,16 @@
+"""The settings of KV cache replication."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class CopySettings:
+    """Defaults are those of ``meshd start``."""
+
+    mbit: float | None = None  # the most that this node sends; None: what the links have to spare
+    keep_s: float = 3600.0  # how long the state of an ended session serves later prompts; 0: never
+    lag_ms: float = 40.0  # new positions are copied once recomputing them would take this long
+    lag_rows: int = 32  # or once there are this many
+    lag_s: float = 1.0  # or after this long

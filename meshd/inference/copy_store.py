@@ -1,0 +1,232 @@
+"""KV cache replication inside an engine: the format of a copy, and the store of copies that a standby keeps. Pure.
+
+A copy is kept layer by layer, so replicas with different ranges can stand in for each other. Each layer has a *plane*: a fixed
+number of bytes for every position (its keys and values). A recurrent layer has a *snapshot* of its state instead. What the bytes
+mean is up to the engine; `EngineInfo.layout` names it.
+
+Copies are plain bytes beside the engine's own memory. Every piece is checked here before it is stored, so an engine's library
+never reads a size, type or position that a peer chose. Errors: BadTensor for a piece that fails a check, Busy without room.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
+from meshd.inference.engine import BeginCopy, Export, Exported, StorePiece
+from meshd.links.codec import Position, pack, unpack_untrusted
+from meshd.vocabulary import LayerRange, SessionId
+
+RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
+_HASH_BYTES: Final = 32
+_SNAPSHOTS: Final = 2  # the latest may be one step ahead of the step that is sent again
+
+Bytes = bytes | memoryview
+
+
+class StateRows(Struct, array_like=True):
+    """Positions ``[start, start + n)`` of a session, with one plane and one snapshot for each layer.
+
+    ``log`` is their part of the boundary log; it is empty where that is not known. ``snapshots`` are the recurrent states after
+    the last of these positions, or none.
+    """
+
+    start: Position
+    n: Position
+    planes: Sequence[memoryview]
+    log: memoryview = memoryview(b"")
+    snapshots: Sequence[bytes] = ()
+
+
+class _Piece(Struct, array_like=True):
+    model: str
+    session: SessionId
+    layers: LayerRange
+    rows: StateRows
+
+
+class StateFormat(Protocol):
+    """The sizes of an engine's state."""
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of a row of the boundary log."""
+        ...
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        """For each layer, the bytes of one position in its plane, and those of its snapshot."""
+        ...
+
+    def is_finite(self, rows: StateRows, /) -> bool:
+        """Whether all values are finite: a NaN could reach other sessions through a shared pool."""
+        ...
+
+
+@dataclass(slots=True)
+class _Column:
+    """``width`` bytes for each of the positions ``[first, end)``."""
+
+    width: int
+    first: int
+    end: int
+    data: bytearray = field(default_factory=bytearray)
+    snapshots: dict[int, bytes] = field(default_factory=dict)  # by the position that follows
+
+    def extend(self, start: int, end: int, data: Bytes) -> None:
+        if end > self.end:
+            self.data += data[(self.end - start) * self.width :]
+            self.end = end
+
+    def read(self, start: int, end: int) -> memoryview:
+        return memoryview(self.data[(start - self.first) * self.width : (end - self.first) * self.width])
+
+    def up_to(self, end: int) -> _Column:
+        end = max(self.first, min(end, self.end))
+        return _Column(self.width, self.first, end, self.data[: (end - self.first) * self.width])
+
+
+@dataclass(slots=True)
+class Copy:
+    """What a standby has of one session."""
+
+    planes: dict[int, _Column] = field(default_factory=dict)  # by layer
+    logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
+    recurrent: set[int] = field(default_factory=set)
+    ended: bool = False
+    nbytes: int = 0
+
+    def reach(self, layers: LayerRange, start: int, end: int) -> int:
+        """How far, up to ``end``, this copy can take a session of ``layers`` that has ``start`` positions."""
+        columns = [self.planes[layer] for layer in range(layers.start, layers.end) if layer in self.planes]
+        if len(columns) < len(layers) or any(column.first > start for column in columns):
+            return 0
+        end = min(end, *(column.end for column in columns))
+        taken = [set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers]
+        return max((at for at in set.intersection(*taken) if at <= end), default=0) if taken else end
+
+    def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
+        """Positions ``[start, end)``, in order. Every part has the snapshots at ``end``."""
+        columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
+        snapshots = [column.snapshots.get(end, b"") for column in columns]
+        step = max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, sum(column.width for column in columns)))
+        for at in range(start, end, step):
+            to = min(end, at + step)
+            logged = log.read(at, to) if log and log.first <= at and to <= log.end else memoryview(b"")
+            yield StateRows(at, to - at, [column.read(at, to) for column in columns], logged, snapshots)
+
+    def measure(self) -> None:
+        columns = (*self.planes.values(), *self.logs.values())
+        self.nbytes = sum(len(column.data) + sum(map(len, column.snapshots.values())) for column in columns)
+
+
+class CopyStore:
+    """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now."""
+
+    def __init__(self, model: str, form: StateFormat, room: Callable[[], int]) -> None:
+        self._model, self._form, self._room = model, form, room
+        self._copies: dict[SessionId, Copy] = {}  # oldest first
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(copy.nbytes for copy in self._copies.values())
+
+    def get(self, session: SessionId) -> Copy | None:
+        return self._copies.get(session)
+
+    def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:
+        """Encode the next piece of a session that has ``have`` positions. ``read`` takes the piece's end. Raises NeedRows."""
+        if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):
+            raise NeedRows(have)
+        sizes = self._form.sizes(ask.part)
+        # A recurrent state exists only at the session's end. Such sessions have no drafts, so all their positions are final.
+        end = have if any(snapshot for _, snapshot in sizes) else min(have, ask.end)
+        most = max(1, ask.most_bytes // (self._form.log_bytes + sum(width for width, _ in sizes)))
+        rows = read(min(end, ask.start + most))
+        body = pack(_Piece(self._model, ask.session, ask.part, rows))
+        return Exported(rows.start + rows.n, sum(map(len, rows.snapshots)), hashlib.sha256(body).digest() + body)
+
+    def begin(self, ask: BeginCopy) -> int:
+        """Make or reopen a copy; return the position from which it lacks rows."""
+        copy = self._copies.setdefault(ask.session, Copy())
+        copy.ended = False
+        base = self._copies.get(ask.base or ask.session, copy)
+        for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
+            if layer not in copy.planes:
+                shared = base.planes.get(layer)
+                copy.planes[layer] = shared.up_to(ask.shared) if shared else _Column(width, ask.first, ask.first)
+            if snapshot:
+                copy.recurrent.add(layer)
+        if ask.layers.end in base.logs and ask.layers.end not in copy.logs:
+            copy.logs[ask.layers.end] = base.logs[ask.layers.end].up_to(ask.shared)
+        copy.measure()
+        if not self._make_room(0):
+            del self._copies[ask.session]
+            raise Busy("no room for a copy")
+        return min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
+
+    def store_untrusted(self, ask: StorePiece) -> int:
+        """Check a piece and append it; return its end."""
+        rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
+        fits, copy, end = self._make_room(len(ask.piece)), self._copies.get(ask.session), rows.start + rows.n
+        if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
+            raise Busy("no room for this copy")
+        columns = [copy.planes[layer] for layer in numbers]
+        if any(column.end < rows.start for column in columns):
+            raise BadTensor(f"a piece from position {rows.start} leaves a gap in its copy")
+        for column, plane in zip(columns, rows.planes, strict=True):
+            column.extend(rows.start, end, plane)
+        for column, snapshot in zip(columns, rows.snapshots, strict=False):
+            column.snapshots = dict([*column.snapshots.items(), (end, snapshot)][-_SNAPSHOTS:])
+        if rows.log:
+            log = copy.logs.get(ask.layers.end)
+            if log is None or log.end < rows.start:
+                log = copy.logs[ask.layers.end] = _Column(self._form.log_bytes, rows.start, rows.start)
+            log.extend(rows.start, end, rows.log)
+        copy.measure()
+        return end
+
+    def end(self, session: SessionId, *, keep: bool) -> None:
+        """No more pieces will come. A copy that is kept gives way to those that still grow."""
+        copy = self._copies.pop(session, None)
+        if copy is not None and keep:
+            copy.ended = True
+            self._copies[session] = copy
+
+    def trim(self) -> None:
+        """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
+        while self._copies and not self._make_room(0) and self._copies:
+            self._copies.popitem()
+
+    def _make_room(self, more: int) -> bool:
+        over = self.used_bytes + more - self._room()
+        for session in [session for session, copy in self._copies.items() if copy.ended] if over > 0 else ():
+            if over > 0:
+                over -= self._copies.pop(session).nbytes
+        return over <= 0
+
+    def _checked_untrusted(self, ask: StorePiece) -> StateRows:
+        body = memoryview(ask.piece)[_HASH_BYTES:]
+        if hashlib.sha256(body).digest() != ask.piece[:_HASH_BYTES]:
+            raise BadTensor("a piece of a copy does not match its hash")
+        try:
+            piece = unpack_untrusted(body, _Piece)
+        except BadFrame as error:
+            raise BadTensor(f"not a piece of a copy: {error.message}") from None
+        rows, sizes = piece.rows, self._form.sizes(ask.layers)
+        if (piece.model, piece.session, piece.layers, rows.start) != (self._model, ask.session, ask.layers, ask.start):
+            raise BadTensor("a piece of another model, layout, session, range or position")
+        if (
+            not rows.n
+            or [len(plane) for plane in rows.planes] != [rows.n * width for width, _ in sizes]
+            or [len(snapshot) for snapshot in rows.snapshots] not in ([], [snapshot for _, snapshot in sizes])
+            or len(rows.log) not in (0, rows.n * self._form.log_bytes)
+        ):
+            raise BadTensor(f"a piece whose sizes are not those of {rows.n} positions of layers {ask.layers}")
+        if not self._form.is_finite(rows):
+            raise BadTensor("a piece with values that are not finite")
+        return rows

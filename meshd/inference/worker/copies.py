@@ -1,0 +1,104 @@
+"""A worker's side of KV cache replication: exports its sessions, stores the copies of others, and restores sessions from them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, Protocol
+
+import numpy as np
+
+from meshd.errors import NeedRows
+from meshd.inference.copy_store import Bytes, CopyStore, StateFormat, StateRows
+from meshd.inference.engine import BeginCopy, Export, Exported, Restore, StorePiece
+from meshd.inference.worker.messages import EndCopy, Positions
+from meshd.inference.worker.sessions import Sessions, State
+from meshd.inference.worker.stage import Stage
+from meshd.links.interface import Message
+from meshd.vocabulary import LayerRange
+
+KINDS: Final = frozenset(shape.KIND for shape in (Export, BeginCopy, StorePiece, Restore, EndCopy))
+_EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
+
+
+class CopyingStage(Stage, StateFormat, Protocol):
+    """A stage whose sessions can be copied. Without this, a replacement computes them again."""
+
+    @property
+    def layout(self) -> str:
+        """Names the format of planes and snapshots. Stages exchange copies only where it is equal."""
+        ...
+
+    def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
+        """Positions from ``start`` up to at most ``end``, of ``part`` of the state's layers."""
+        ...
+
+    def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
+        """Append consecutive parts, up to position ``end``. Raises Busy."""
+        ...
+
+
+def all_finite(buffers: Iterable[Bytes], dtype: str) -> bool:
+    """Whether no value in ``buffers`` is NaN or infinite."""
+    kind, exponent = _EXPONENTS[dtype]
+    return bool((np.frombuffer(b"".join(buffers), kind) & exponent).max(initial=0) != exponent)
+
+
+class WorkerCopies:
+    """Answers the calls in `KINDS`. Copies take only memory that sessions and the prefix cache leave."""
+
+    def __init__(self, stage: CopyingStage, sessions: Sessions[State], digest: str) -> None:
+        self._stage, self._sessions = stage, sessions
+        self.store = CopyStore(f"{digest} {stage.layout}", stage, lambda: sessions.spare_bytes)
+
+    def answer(self, message: Message, now: float) -> Message | None:
+        """The reply to one call."""
+        match message.kind:
+            case Export.KIND:
+                return self._export(Export.read_untrusted(message)).message()
+            case BeginCopy.KIND:
+                begin = BeginCopy.read_untrusted(message)
+                self._stage.state(begin.layers)  # refuses layers that are not held
+                return Positions(self.store.begin(begin)).message()
+            case StorePiece.KIND:
+                return Positions(self.store.store_untrusted(StorePiece.read_untrusted(message))).message()
+            case Restore.KIND:
+                return Positions(self._restore(Restore.read_untrusted(message), now)).message()
+            case _:
+                end = EndCopy.read_untrusted(message)
+                self.store.end(end.session, keep=end.keep)
+                return None
+
+    def _export(self, ask: Export) -> Exported:
+        found = self._sessions.get(ask.session, ask.layers)
+        if found is None:
+            raise NeedRows(0)
+        return self.store.export(
+            ask, found.state.have, lambda end: self._stage.read_rows(found.state, ask.part, ask.start, end)
+        )
+
+    def _restore(self, ask: Restore, now: float) -> int:
+        own = self._sessions.get(ask.session, ask.layers)
+        start = min(ask.start, own.state.have) if own else 0
+        source = self._sessions.get(ask.source, ask.layers) if ask.running else None
+        copy = self.store.get(ask.source)
+
+        def reach(end: int) -> int:
+            return min(end, source.state.have) if source else copy.reach(ask.layers, start, end) if copy else 0
+
+        end = reach(ask.end)
+        if end < ask.prompt_len and not self._stage.splits_blocks:  # the rest of a block would round differently
+            end = reach(end - end % self._stage.block_rows)
+        if end <= start:
+            return 0
+        if source and ask.move:
+            self._sessions.rename(ask.source, ask.session, ask.layers)
+        kept = start if source is None else end if ask.move else 0
+        state = self._sessions.open(
+            ask.session, ask.layers, start=kept, n=end - kept, reserve_tokens=ask.reserve_tokens, now=now
+        ).state
+        if source is None and copy is not None:
+            self._stage.write_rows(state, copy.rows(ask.layers, start, end), end)
+        elif source is not None and not ask.move:
+            state.copy_from(source.state, end)
+        self._sessions.touch(ask.session, ask.layers, now)
+        return end

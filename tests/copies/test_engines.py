@@ -1,0 +1,177 @@
+"""A session that is restored from a copy goes on bit for bit, in both engines."""
+
+import itertools
+from contextlib import ExitStack, closing
+
+import msgpack
+import numpy as np
+import pytest
+
+from meshd.errors import BadTensor, NeedRows
+from meshd.inference.engine import BeginCopy, Export, Exported, Restore, StorePiece
+from meshd.inference.worker.copies import WorkerCopies
+from meshd.inference.worker.messages import Positions
+from meshd.inference.worker.sessions import Sessions
+from meshd.inference.worker.stage import Item
+from meshd.vocabulary import MB, LayerRange
+from tests.copies.faults import sealed
+
+PROMPT, COPIED, END = 70, 76, 80
+IDS = np.random.default_rng(3).integers(3, 90, 3000)
+
+
+class Worker:
+    def __init__(self, stage):
+        assert stage.layout
+        self.stage, self.sessions = stage, Sessions(256 * MB, new=stage.state)
+        self.copies = WorkerCopies(stage, self.sessions, "digest")
+
+    def ask(self, request, shape=Positions):
+        return shape.read_untrusted(self.copies.answer(request.message(), 0.0))
+
+    def step(self, layers, start, rows, session="s", prompt=PROMPT):
+        state = self.sessions.open(session, layers, start=start, n=len(rows), reserve_tokens=0, now=0.0).state
+        return self.stage.step(layers, [Item(state, start, len(rows), len(rows), prompt, rows)], logits=True)[0]
+
+    def copy_to(self, other, layers, part, end, session="s"):
+        at, sizes = other.ask(BeginCopy(session, part)).have, itertools.cycle([1, 20_000, MB])
+        while at < end:
+            piece = self.ask(Export(session, layers, part, at, end, next(sizes)), Exported).piece
+            at = other.ask(StorePiece(session, part, at, piece)).have
+
+    def restore(self, layers, end, session="s", source="s", prompt=PROMPT, **more):
+        return self.ask(Restore(session, layers, source, 0, end, prompt, 0, **more)).have
+
+
+def there_and_back(make, count, cut):
+    """From a whole model to two stages, and from those to the whole."""
+    whole, front, back = LayerRange(0, count), LayerRange(0, cut), LayerRange(cut, count)
+    lane, first, second = (Worker(make(layers)) for layers in (whole, front, back))
+    lane.step(whole, 0, IDS[:COPIED])
+    first.step(front, 0, IDS[100:109], "company")
+    for half, layers in ((first, front), (second, back)):
+        lane.copy_to(half, whole, layers, COPIED)
+        assert half.restore(layers, COPIED) == COPIED
+    truth = lane.step(whole, COPIED, IDS[COPIED:END])
+    np.testing.assert_array_equal(second.step(back, COPIED, first.step(front, COPIED, IDS[COPIED:END])), truth)
+    with pytest.raises(NeedRows):
+        first.stage.boundary(first.sessions.get("s", front).state, 0, END)
+
+    sent = first.step(front, 0, IDS[:COPIED], "t")
+    second.step(back, 0, sent, "t")
+    for half, layers in ((first, front), (second, back)):
+        half.copy_to(lane, layers, layers, COPIED, "t")
+    assert lane.restore(whole, COPIED, "t", "t") == lane.restore(front, COPIED, "u", "t") == COPIED
+    np.testing.assert_array_equal(lane.step(whole, COPIED, IDS[COPIED:END], "t"), truth)
+    np.testing.assert_array_equal(lane.stage.boundary(lane.sessions.get("u", front).state, 0, COPIED), sent)
+    if lane.stage.packs:
+        for session, end, more in (
+            ("v", 67, {}),
+            ("w", 73, {"running": True}),
+            ("x", 73, {"running": True, "move": True}),
+        ):
+            have = lane.restore(whole, end, session, "t", **more)
+            assert have >= 64
+            np.testing.assert_array_equal(lane.step(whole, have, IDS[have:END], session)[COPIED - END :], truth)
+
+
+@pytest.fixture
+def llama_stages(tmp_path_factory):
+    pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+    from meshd.inference.llama_engine.stage import LlamaStage
+    from tests.models.tiny_gguf import stored, tiny_gguf
+
+    def of(architecture, *, gpu="", **more):
+        home = tmp_path_factory.mktemp("llama")
+        folder = stored(tiny_gguf(home / "tiny.gguf", architecture, **more), home / "m")
+        return lambda layers: stack.enter_context(
+            closing(LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, cuts=(2,), gpu=gpu))
+        )
+
+    with ExitStack() as stack:
+        yield of
+
+
+COMMON = ["llama", "gpt-oss", "gemma3", "gemma4", "qwen35", "qwen3next"]
+OTHERS = [
+    "qwen2",
+    "qwen3",
+    "qwen3moe",
+    "mistral3",
+    "phi3",
+    "granite",
+    "exaone4",
+    "olmo2",
+    "gemma2",
+    "smollm3",
+    "glm4",
+    "glm4moe",
+    "cohere2",
+    "qwen35moe",
+]
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize("architecture", [*COMMON, *(pytest.param(name, marks=pytest.mark.soak) for name in OTHERS)])
+def test_llama_cpp(llama_stages, architecture):
+    there_and_back(llama_stages(architecture, tied=architecture not in ("gpt-oss", "olmo2")), 6, 3)
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(("architecture", "dtype"), [("llama", "bfloat16"), ("gemma2", "bfloat16")])
+def test_torch(tmp_path, architecture, dtype):
+    import torch
+
+    from meshd.inference.torch_engine.arrays import ArrayStage
+    from meshd.inference.torch_engine.stage import TorchStage
+    from tests.inference.stage.checkpoints import LAYERS, reference
+
+    reference(architecture, tmp_path, getattr(torch, dtype))
+    there_and_back(lambda layers: ArrayStage(TorchStage(tmp_path, layers)), LAYERS, 1)
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize("architecture", ["llama", "gemma2"])
+def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architecture):
+    layers, make, n = LayerRange(0, 2), llama_stages(architecture), 1280
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:n], prompt=n)
+    source.copy_to(standby, layers, layers, n)
+    truth = source.step(layers, n, IDS[:2], prompt=n)
+    assert [standby.restore(layers, n, session, prompt=n) for session in "abcd"] == [n] * 4
+    for session in "abcd":
+        np.testing.assert_array_equal(standby.step(layers, n, IDS[:2], session, prompt=n), truth)
+
+
+@pytest.mark.gguf
+def test_no_damaged_piece_reaches_the_library(llama_stages):
+    layers = LayerRange(0, 2)
+    worker = Worker(llama_stages("llama")(layers))
+    worker.step(layers, 0, IDS[:1])
+    piece = worker.ask(Export("s", layers, layers, 0, 1, MB), Exported).piece
+    fields = msgpack.unpackb(piece[32:])
+    fields[3][2][0] = b"\xff\x7f" + fields[3][2][0][2:]
+    worker.ask(BeginCopy("s", layers))
+    for damaged in (
+        sealed(fields),
+        *(piece[:at] + bytes([piece[at] ^ 4]) + piece[at + 1 :] for at in range(len(piece))),
+    ):
+        with pytest.raises(BadTensor):
+            worker.ask(StorePiece("s", layers, 0, damaged))
+    assert worker.ask(StorePiece("s", layers, 0, piece)).have == 1
+
+
+@pytest.mark.gpu
+def test_a_copy_passes_through_a_gpu_unchanged(llama_stages, gpu_build):
+    layers = LayerRange(0, 2)
+    cpu, gpu = (
+        Worker(llama_stages("llama")(layers)),
+        Worker(llama_stages("llama", gpu=gpu_build.name)(layers)),
+    )
+    cpu.step(layers, 0, IDS[:COPIED])
+    cpu.copy_to(gpu, layers, layers, COPIED)
+    gpu.restore(layers, COPIED)
+    ask = Export("s", layers, layers, 0, COPIED, MB)
+    assert gpu.ask(ask, Exported) == cpu.ask(ask, Exported)
+    got, truth = (worker.step(layers, COPIED, IDS[:2]) for worker in (gpu, cpu))
+    assert np.linalg.norm(got - truth) < 0.05 * np.linalg.norm(truth)
