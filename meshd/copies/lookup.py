@@ -40,6 +40,7 @@ SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for 
 MAX_ASKED: Final = 16
 MAX_SERVED: Final = 4  # fetches at once
 _PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
+_STALL_S: Final = 5.0  # twice this is less than an entry waits
 _SEND_S: Final = 20.0
 
 
@@ -167,7 +168,7 @@ class StateLookup:
         self, engine: Engine, node: NodeId, ask: FetchState, row_s: float, alive: Callable[[], None]
     ) -> int:
         """Store pieces while they come faster than computing; return how far they reach."""
-        have, grace_s = ask.start, max(WORTH_S, GRACE * row_s * (ask.end - ask.start))
+        have, grace_s = ask.start, min(_STALL_S, max(WORTH_S, GRACE * row_s * (ask.end - ask.start)))
         with trio.move_on_after(grace_s) as race, contextlib.suppress(MeshdError):
             stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
             try:
@@ -212,6 +213,6 @@ class StateLookup:
                     with trio.fail_after(_SEND_S):
                         await stream.send(StatePiece(made.piece).message())
                     self._counters["copy_sent_bytes"] += len(made.piece)
-                    at, size = made.end, min(2 * size, _PIECE_BYTES[1])
+                    at, size = made.end, int(min(2 * size, _PIECE_BYTES[1], self._limit.bytes_per_s))
             finally:
                 engine.drop(ask.session)

@@ -64,7 +64,7 @@ class _Replicated:
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)  # left alone until when, and for how long
     placed: object = None  # the facts from which the standbys were chosen
     owed_ms: float = 0.0
-    owed_rows: int = 0
+    owed_rows: float = 0.0
     slack: float = 1.0
     due: trio.Event = field(default_factory=trio.Event)
 
@@ -118,7 +118,9 @@ class CopySender:
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
-        one.owed_rows += run.n
+        one.owed_rows += run.n / max(1, ran.batch)
+        if run.start < run.prompt_len:  # the first token goes first
+            return
         if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
             one.due.set()
 
@@ -133,11 +135,11 @@ class CopySender:
     async def _replicate(self, one: _Replicated) -> None:
         try:
             while True:
-                with trio.move_on_after(self._settings.lag_s * min(one.slack, 10.0)):
+                with trio.move_on_after(self._settings.lag_s * min(one.slack, 5.0)):
                     await one.due.wait()
                 if not self._runs(one.hop):
                     return
-                one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0
+                one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
                 self._place(one)
                 end = one.hop.final
                 # Later layers first: the rows between two standbys are in no log, so the later one must not need them.

@@ -197,9 +197,14 @@ class CopyStore:
             copy.ended = True
             self._copies[session] = copy
 
+    def used(self, session: SessionId) -> None:
+        """The session was restored. When several take over at once, its copy is the first to give way."""
+        self._copies = {session: self._copies[session], **self._copies}
+        self._copies[session].ended = True
+
     def trim(self) -> None:
         """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
-        while self._copies and not self._make_room(0) and self._copies:
+        while not self._make_room(0) and self._copies:
             self._copies.popitem()
 
     def _make_room(self, more: int) -> bool:

@@ -474,7 +474,7 @@ def test_a_session_whose_step_waits_behind_slow_ones_stays() -> None:
 
 def decoded(bench, session, start, ids):
     """The tokens that a step over the whole model draws, or the positions that the session has instead."""
-    how = {"layers": WHOLE, "emit": len(ids), "prompt_len": 1, "reserve_tokens": 5, "sampling": Sampling()}
+    how = {"layers": WHOLE, "emit": len(ids), "prompt_len": 1, "reserve_tokens": 6, "sampling": Sampling()}
     stream = bench.run(session, start, ids, **how)
     bench.turns()
     if stream in bench.desk.errors:

@@ -76,6 +76,7 @@ class Segment:
                 raise
         self._context = self._new_context(FIRST_CELLS)
         self._lengths: dict[int, int] = {}
+        self._used = 0  # cells, at most
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
 
     @property
@@ -118,6 +119,7 @@ class Segment:
             out = self._context.run(rows, sequences, positions, **how)
         if out is None:
             raise Busy("full: no room for the keys and values of more tokens")
+        self._used += len(rows)
         self._lengths.update((sequence, position + 1) for sequence, position in zip(sequences, positions, strict=True))
         return out
 
@@ -168,14 +170,20 @@ class Segment:
         blocks = self.blocks_of(layers).items()
         planes, snapshots = {b: rows.planes[i] for b, i in blocks}, {b: rows.snapshots[i] for b, i in blocks}
         data, coming = self.format.join(rows.start, rows.n, planes, snapshots), end - rows.start
-        if coming > self._context.cells or not self._context.write_sequence(self._passing, data):
+        if not self._context.write_sequence(self._passing, data):
             self._context.forget(self._passing)
             self._make_room(coming)
             if not self._context.write_sequence(self._passing, data):
                 raise Busy("full: no room for the keys and values of a copy")
         self._context.share(self._passing, sequence, 0)
         self._context.forget(self._passing)
-        self._lengths[sequence] = rows.start + rows.n
+        self._lengths[sequence], self._used = rows.start + rows.n, self._used + rows.n
+
+    def expect(self, rows: int) -> None:
+        """Compact or enlarge the pool now if ``rows`` more would not fit, and if that leaves room to spare."""
+        roomy = (sum(self._lengths.values()) + rows) * FREE <= self._settings.most_cells * (FREE - 1)
+        if roomy and self._used + rows > self._context.cells:
+            self._make_room(rows)
 
     # --- the pool of cells --------------------------------------------------------------------------------------------
 
@@ -214,7 +222,7 @@ class Segment:
         needed = sum(self._lengths.values()) + rows  # shared prefixes count twice, which is harmless
         while needed * FREE > cells * (FREE - 1) and cells < self._settings.most_cells:
             cells = min(2 * cells, self._settings.most_cells)
-        data = context.save()
+        data, self._used = context.save(), needed - rows
         if cells != context.cells:
             self._context = self._new_context(cells)
             context.close()

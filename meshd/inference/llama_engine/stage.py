@@ -362,6 +362,11 @@ class LlamaStage:
             raise
         state.have = end
 
+    def expect(self, layers: LayerRange, tokens: int) -> None:
+        self._tidy()
+        for segment in self._segments_of(layers):
+            segment.expect(tokens + PASS_ROWS)
+
     def _segments_of(self, layers: LayerRange) -> list[Segment]:
         return [segment for segment in self._segments if segment.layers.overlaps(layers)]
 

@@ -95,6 +95,9 @@ class ArrayStage:
             else:
                 state.log_from = state.have
 
+    def expect(self, layers: LayerRange, tokens: int) -> None:
+        """Nothing: each session has buffers of its own."""
+
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[ArrayStage]:
     """Yield float32 stages from layer ``start`` on. Each takes a second to start, so small layers are grouped up to

@@ -36,6 +36,10 @@ class CopyingStage(Stage, StateFormat, Protocol):
         """Append consecutive parts, up to position ``end``. Raises Busy."""
         ...
 
+    def expect(self, layers: LayerRange, tokens: int) -> None:
+        """A session of this length may be restored: do now what would delay that."""
+        ...
+
 
 def all_finite(buffers: Iterable[Bytes], dtype: str) -> bool:
     """Whether no value in ``buffers`` is NaN or infinite."""
@@ -60,7 +64,10 @@ class WorkerCopies:
                 self._stage.state(begin.layers)  # refuses layers that are not held
                 return Positions(self.store.begin(begin)).message()
             case StorePiece.KIND:
-                return Positions(self.store.store_untrusted(StorePiece.read_untrusted(message))).message()
+                piece = StorePiece.read_untrusted(message)
+                have = self.store.store_untrusted(piece)
+                self._stage.expect(piece.layers, have)
+                return Positions(have).message()
             case Restore.KIND:
                 return Positions(self._restore(Restore.read_untrusted(message), now)).message()
             case _:
@@ -98,6 +105,8 @@ class WorkerCopies:
         ).state
         if source is None and copy is not None:
             self._stage.write_rows(state, copy.rows(ask.layers, start, end), end)
+            if ask.source == ask.session:
+                self.store.used(ask.session)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
         self._sessions.touch(ask.session, ask.layers, now)

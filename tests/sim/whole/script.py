@@ -11,6 +11,7 @@ import logging
 import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -18,6 +19,7 @@ from unittest import mock
 
 import trio
 
+from meshd.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
@@ -71,6 +73,7 @@ def run(seed: int, plan: Plan) -> Result:
     with (
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
+        mock.patch("meshd.daemon.CopySettings", partial(CopySettings, lag_rows=2)),  # answers are short here
         mock.patch("meshd.node.serving.StageLoader", SlowLoader),
     ):
         script = Script(dice, net, Path(home), devices, plan)

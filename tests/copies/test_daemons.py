@@ -1,0 +1,43 @@
+"""Copies between real daemons."""
+
+import pytest
+
+from tests.rooms import PROMPT, expected, streamed, until
+
+pytestmark = pytest.mark.daemon
+
+
+def received(room, name):
+    with room.client(name) as client:
+        return client.get("/status")["counters"]["copy_received_bytes"]
+
+
+def killed_once_copied(room, route, standby, **body):
+    """An answer whose last stage dies when its standby has got something."""
+    before = received(room, standby)
+
+    def strike(_names):
+        until(lambda: received(room, standby) > before, "the standby has a copy")
+        room.kill(route[-1])
+
+    with room.client(route[0]) as client:
+        seen = streamed(client, route=route, strike=strike, hops=(0,), after=1, **body)
+    assert max(one["copied_tokens"] for one in seen.final["recoveries"]) > 0
+    return seen.tokens
+
+
+def test_the_standby_takes_over_from_its_copy(four_halves):
+    assert killed_once_copied(four_halves, ["n1", "n2"], "n4", max_tokens=200) == expected(PROMPT, 200)
+
+
+@pytest.mark.model
+@pytest.mark.torch
+def test_a_lane_takes_over_half_of_smollm2(smollm2_room):
+    body = {"prompt": "Once upon a time", "max_tokens": 48, "drafts": False}
+    with smollm2_room.client("n1") as client:
+        right = streamed(client, route=["n3"], **body).tokens
+        seen = streamed(
+            client, route=["n1", "n2"], strike=lambda _: smollm2_room.kill("n2"), hops=(0,), after=36, **body
+        )
+    assert seen.tokens == right
+    assert max(one["copied_tokens"] for one in seen.final["recoveries"]) > 0
