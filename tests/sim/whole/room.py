@@ -96,8 +96,8 @@ class Room:
 
     def tell(self, name: str, fields: Mapping[str, Any]) -> None:
         """An event of a daemon's log."""
-        self.tally["from copies"] += bool(event.get("copied_tokens"))
-        self.tally["bad copies"] += event["ev"] == "bad_copy"
+        self.tally["from copies"] += bool(fields.get("copied_tokens"))
+        self.tally["bad copies"] += fields["ev"] == "bad_copy"
         ev = fields["ev"]
         if ev == "answer":
             return
