@@ -78,7 +78,7 @@ def _state(outcome: Outcome) -> str:
 
 def document(command: str, outcomes: list[Outcome], **more: Any) -> str:
     """The --json form."""
-    ok = not any(outcome.error for outcome in outcomes)
+    ok = not more.get("stopped") and not any(outcome.error for outcome in outcomes)
     return json.dumps(
         {"command": command, "ok": ok, **more, "devices": [outcome.json() for outcome in outcomes]}, indent=2
     )

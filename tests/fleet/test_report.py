@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import tempfile
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from meshd.fleet.command import main
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import alone
-from meshd.fleet.outcome import Outcome, table
+from meshd.fleet.outcome import Outcome, document, table
 
 
 def test_a_dry_run_that_fails_does_not_say_that_there_is_nothing_to_do(
@@ -52,3 +53,7 @@ def test_a_disk_without_room_is_said_in_a_line(
     monkeypatch.setattr(tempfile, "mkdtemp", full)
     assert main(["one", "--fleet", str(tmp_path)]) == 1
     assert capsys.readouterr().err == f"mass-equip: [Errno {errno.ENOSPC}] {os.strerror(errno.ENOSPC)}\n"
+
+
+def test_a_run_that_stopped_is_not_ok() -> None:
+    assert json.loads(document("equip", [], stopped="the room has no model"))["ok"] is False
