@@ -47,7 +47,6 @@ from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
 from meshd.dtypes import chunk_rows_of
 from meshd.errors import (
-    BadRoute,
     Busy,
     CallerError,
     ContextLengthExceeded,
@@ -59,6 +58,7 @@ from meshd.errors import (
 from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
+from meshd.routing.bandit import label
 from meshd.routing.planner import PlannedRoute, Planner
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
@@ -345,7 +345,7 @@ class Entry:
         while True:
             now = trio.current_time()
             try:
-                return self._begun_route(answer, request, now) or parts.planner.choose(
+                return self._begun_route(answer, request) or parts.planner.choose(
                     parts.roster.directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now
                 )
             except StageUnavailable as error:
@@ -376,19 +376,17 @@ class Entry:
                 f"the request's deadline came while nodes load layers {layers}, {progress * 100:.0f} %"
             )
 
-    def _begun_route(self, answer: _Answer, request: GenerationRequest, now: float) -> PlannedRoute | None:
+    def _begun_route(self, answer: _Answer, request: GenerationRequest) -> PlannedRoute | None:
         """Return the route on which an earlier try computed part of this prompt, if still usable."""
         spec, begun = answer.spec, self._unfinished.take(_prompt_hash(request, answer.spec))
         if not begun or request.pinned:
             return None
-        nodes = tuple(hop.node_id for hop in begun)
-        try:
-            found = self._parts.planner.choose(
-                self._parts.roster.directory, spec.digest, spec.num_layers, pinned=nodes, now=now
-            )
-        except BadRoute:
-            return None
-        return replace(found, mode="exploit") if found.hops == begun else None
+        directory = self._parts.roster.directory
+        for hop in begun:
+            replicas = directory.replicas(hop.layers, spec.digest)
+            if (hop.node_id, hop.generation) not in {(one.node_id, one.advert.offer.generation) for one in replicas}:
+                return None
+        return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
     async def _run_session(
         self, answer: _Answer, request: GenerationRequest, session: SessionId, planned: PlannedRoute

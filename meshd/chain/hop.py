@@ -159,6 +159,11 @@ class HopSession:
         return self._held.sure
 
     @property
+    def neighbours(self) -> set[NodeId]:
+        """The nodes of the session that this hop knows: the entry, the hop before it, and those after it."""
+        return {self.entry, self.upstream, *(hop.node_id for hop in self._latest.plan.route)}
+
+    @property
     def computing(self) -> bool:
         """True while the engine has a run of this hop."""
         return self._running is not None or self._restoring is not None

@@ -191,6 +191,8 @@ class HopTable:
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
         room = self._rooms.get(job.session)
+        if room is not None and isinstance(outcome, Kept):
+            room.transcript.foreign = room.transcript.foreign or outcome.foreign
         if isinstance(job, Begin):
             return [self._begun(job, outcome, room)] if room else []
         hop = room.hops.get(job.layers) if room else None

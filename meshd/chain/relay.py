@@ -19,7 +19,7 @@ from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase,
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Engine, Opening, Ran, Run
+from meshd.inference.engine import Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -33,6 +33,10 @@ class StateSource(Protocol):
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         """How many positions this node's copy of a session should have."""
+        ...
+
+    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+        """`Engine.restore` from that copy."""
         ...
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
@@ -223,7 +227,7 @@ class Relay:
             if engine is None:
                 outcome = _NO_ENGINE
             elif isinstance(job, TakeOver):
-                outcome = Kept(await engine.restore(job.restore))
+                outcome = await self.states.take_over(engine, job.restore) if self.states else Kept(0)
             elif isinstance(job, Begin) and self.states is not None and self._served.layout:
                 outcome = await self.states.open(engine, job.opening, job.wanted, partial(self._still_opening, job))
             elif isinstance(job, Begin):

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from meshd.links.codec import Position
+from meshd.links.codec import HexNodeId, Position
 
 BLOCK_TOKENS: Final = 64  # a multiple of the prompt blocks of every engine
 MAX_TOKENS: Final = 1 << 20
@@ -22,6 +22,7 @@ class Transcript(Struct):
     prompt_len: Position = 0
     ids: Annotated[bytes, Meta(max_length=4 * MAX_TOKENS)] = b""
     start: Position = 0
+    foreign: HexNodeId | None = None  # a node of another arithmetic that computed some of the state
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
@@ -38,10 +39,11 @@ class Transcript(Struct):
 
     def since(self, position: int) -> Transcript:
         """The part from ``position`` on."""
-        return Transcript(self.tenant, self.prompt_len, self.ids[4 * (position - self.start) :], position)
+        return Transcript(self.tenant, self.prompt_len, self.ids[4 * (position - self.start) :], position, self.foreign)
 
     def extend(self, more: Transcript) -> None:
         """Append what is new in ``more``, unless that leaves a gap."""
+        self.foreign = self.foreign or more.foreign
         if more.start <= self.end < more.end <= MAX_TOKENS:
             if not self.ids:
                 self.tenant, self.prompt_len = more.tenant, more.prompt_len

@@ -35,7 +35,7 @@ class Holding:
 
     def foreign(self, arith: str) -> NodeId | None:
         """A node of another arithmetic that computed some of it."""
-        return next((node for node, theirs in self.sources.items() if theirs != arith), None)
+        return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
 
     def usable(self, wanted: Transcript, arith: str) -> int:
         """How many positions a session with that transcript could take. Only a resume takes those of another arithmetic."""

@@ -89,16 +89,27 @@ class StateLookup:
         end = min(end, wanted.end - 1)  # the last row is computed, to draw a token
         if found is None or end <= kept.have or not self._reuses(engine, wanted):
             return kept
-        # The session of a dead entry is taken over, not copied: its memory may be all that there is.
-        move = adopt and end > wanted.prompt_len and self._hops.orphaned(found.session)
-        ask = Restore(opening.session, layers, found.session, kept.have, end, wanted.prompt_len, opening.reserve_tokens)
-        ask = structs.replace(ask, running=found in running, move=move)
-        return await self._restore(engine, ask, kept, found.foreign(arith))
+        ask = Restore(
+            opening.session,
+            layers,
+            found.session,
+            kept.have,
+            end,
+            wanted.prompt_len,
+            opening.reserve_tokens,
+            found in running,
+        )
+        # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
+        resumes = adopt and ask.running and end > wanted.prompt_len
+        for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
+            with contextlib.suppress(Busy):
+                return await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
+        return kept
 
     async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
         if self._hops.hop(ask.session, ask.layers) is not None:  # the entry stopped waiting and sent steps
             return kept
-        have = await engine.restore(ask)
+        have = await engine.restore(structs.replace(ask, foreign=foreign is not None))
         return Kept(have, foreign or kept.foreign) if have else kept
 
     # --- asking peers ---------------------------------------------------------------------------------------------------

@@ -34,6 +34,7 @@ def standbys(
     *,
     current: Collection[NodeId],
     avoid: Collection[NodeId],
+    route: Collection[NodeId] = (),
 ) -> Route:
     """The standbys of this node's hop ``layers``, in order. Layers without another replica are left out.
 
@@ -41,8 +42,9 @@ def standbys(
     1. has the same arithmetic;
     2. is a ``current`` standby, because a change copies everything again;
     3. is neither suspect nor jammed;
-    4. reaches furthest;
-    5. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
+    4. is not on the session's ``route``, whose nodes are busy with it;
+    5. reaches furthest;
+    6. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
     """
     arith = directory.me.advert.offer.arith if directory.me else ""
     held = [
@@ -54,10 +56,17 @@ def standbys(
         and member.node_id not in avoid
     ]
 
-    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, int, bytes]:
+    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, int, bytes]:
         member, end = pair[0], min(pair[1].end, layers.end)
         lot = hashlib.sha256(f"{session}{member.node_id}".encode()).digest()
-        return member.advert.offer.arith == arith, member.node_id in current, not member.last_resort, end, lot
+        return (
+            member.advert.offer.arith == arith,
+            member.node_id in current,
+            not member.last_resort,
+            member.node_id not in route,
+            end,
+            lot,
+        )
 
     hops, at = [], layers.start
     while at < layers.end:

@@ -143,7 +143,9 @@ class CopySender:
                 self._place(one)
                 end = one.hop.final
                 # Later layers first: the rows between two standbys are in no log, so the later one must not need them.
-                for standby, feed in reversed(list(one.feeds.items())):
+                # A recurrent state is read where the session is by then, so there they go last.
+                recurrent = any(feed.snapshot_bytes for feed in one.feeds.values())
+                for standby, feed in list(one.feeds.items())[:: 1 if recurrent else -1]:
                     await self._try(one, standby, feed, end)
         finally:
             del self._replicated[one.hop]
@@ -159,7 +161,7 @@ class CopySender:
         if one.placed != (directory.version, avoid):
             one.placed = directory.version, avoid
             current = {standby.node_id for standby in one.feeds}
-            chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid)
+            chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid, route=hop.neighbours)
             for standby in [standby for standby in one.feeds if standby not in chosen]:
                 _close(one, standby)
             one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from meshd.chain.hop import HopSession
 from meshd.chain.hops import Kept
@@ -23,7 +24,7 @@ from meshd.copies.standby import Standby
 from meshd.directory import Roster
 from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady
 from meshd.eventlog import EventLog
-from meshd.inference.engine import Engine, Export, Opening, StorePiece
+from meshd.inference.engine import Engine, Export, Opening, Restore, StorePiece
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -105,6 +106,11 @@ class CopyService:
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         holding = self._standby.catalog.get(session)
         return holding.have(layers) if holding else 0
+
+    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+        holding = self._standby.catalog.get(ask.source)
+        foreign = holding.foreign(engine.info.arith) if holding else None
+        return Kept(await engine.restore(structs.replace(ask, foreign=foreign is not None)), foreign)
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
         return await self._lookup.open(engine, opening, wanted, alive)

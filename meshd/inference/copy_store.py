@@ -23,6 +23,7 @@ from meshd.links.codec import Position, pack, unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
 RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
+MAX_SNAPSHOT_BYTES: Final = 52 << 20  # of all layers of a stage: they travel in one piece
 _HASH_BYTES: Final = 32
 _SNAPSHOTS: Final = 2  # the latest may be one step ahead of the step that is sent again
 

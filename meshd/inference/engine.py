@@ -193,6 +193,7 @@ class Restore(Packed, frozen=True):
     reserve_tokens: Position
     running: bool = False
     move: bool = False
+    foreign: bool = False  # computed in another arithmetic: it must not enter the prefix cache
 
 
 @dataclass(frozen=True, slots=True)

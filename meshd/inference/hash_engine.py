@@ -306,6 +306,8 @@ class HashSessions:
         end = min(ask.end, len(source)) if source else copy.reach(ask.layers, start, ask.end) if copy else 0
         if end <= start:
             return 0
+        if ask.foreign:
+            self._prompts.pop(key, None)
         if source and ask.move:
             self._forget((ask.source, ask.layers))
         state = self._grant(key, self._states.get(key), max(ask.reserve_tokens, end), now)

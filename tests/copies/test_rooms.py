@@ -71,6 +71,7 @@ def killing(room, *numbers):
         ((FRONT, BACK, FRONT, BACK), (1, 2), (1, 2)),
         ((FRONT, BACK, WHOLE), (1, 2), (1, 2)),
         ((WHOLE, FRONT, BACK), (1,), (1,)),
+        ((LayerRange(0, 7), LayerRange(1, 12), LayerRange(0, 4), LayerRange(4, 12)), (1, 2), (1, 2)),
         ((FRONT, BACK, LayerRange(0, 4), LayerRange(3, 9), LayerRange(9, 12)), (1, 2), (1, 2)),
     ],
 )
@@ -216,6 +217,38 @@ async def test_state_of_another_arithmetic_serves_a_resume_as_inexact_and_no_pro
         assert (await room.ask(OTHER_ENTRY, over(1, 3, max_tokens=1))).finished.cached_tokens == 0
         (recovery,) = (await room.ask(OTHER_ENTRY, over(1, 3, forced=got))).finished.recoveries
         assert (recovery.from_node, recovery.exact) == (node_id(2), False)
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+@virtual
+async def test_foreign_state_is_not_passed_off_as_native(resumed):
+    async with room_of(FRONT, BACK, BACK, BACK) as room:
+        room.nodes[2].arith = "other"
+        room.publish()
+        if resumed:
+            await room.ask(OTHER_ENTRY, over(forced=await orphaned(room, over(1, 2), 2)))
+        else:
+            await struck(room, over(1, 2), {40: killing(room, 2)})
+        assert (await room.ask(OTHER_ENTRY, over(1, 3, max_tokens=1))).finished.cached_tokens == 0
+
+
+@virtual
+async def test_a_resume_may_use_a_part_of_a_lane():
+    async with room_of(FRONT, BACK, WHOLE) as room:
+        rest = await room.ask(OTHER_ENTRY, over(forced=await orphaned(room, over(1, 2), 1)))
+        assert (rest.tokens, rest.finished.cached_tokens) == (RIGHT[100:], len(PROMPT))
+
+
+@virtual
+async def test_a_resume_takes_the_memory_of_a_frozen_entrys_session():
+    async with room_of() as room:
+        await room.add(1, WHOLE, step_ms=40.0, kv_bytes=1200 * 64 * LAYERS)
+        with trio.CancelScope() as scope:
+            await room.ask(
+                ENTRY, over(1), on_token=room.at(100, lambda _: (room.net.freeze(node_id(ENTRY)), scope.cancel()), 0)
+            )
+        rest = await room.ask(OTHER_ENTRY, over(forced=tuple(RIGHT[:100])))
+        assert (rest.tokens, rest.finished.cached_tokens) == (RIGHT[100:], len(PROMPT))
 
 
 SECOND_TURN = (*PROMPT, *RIGHT[:30], 1, 2, 3)

@@ -27,7 +27,7 @@ import numpy as np
 
 from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
-from meshd.inference.copy_store import StateRows
+from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.library import F16, F32, VERSION, Array, describe, widen
 from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segment, Segments, SegmentSettings
@@ -313,12 +313,12 @@ class LlamaStage:
 
     @property
     def layout(self) -> str:
-        """A position is its keys, then its values, in half precision. Empty where the library's form is not understood."""
+        """A position is its keys, then its values, in half precision. Empty where the state cannot be copied."""
         try:
-            self.sizes(self.layers)
+            fits = sum(snapshot for _, snapshot in self.sizes(self.layers)) <= MAX_SNAPSHOT_BYTES
         except EngineFailed:
             return ""
-        return f"llama.cpp {VERSION} 1"
+        return f"llama.cpp {VERSION} 1" if fits else ""
 
     @property
     def log_bytes(self) -> int:

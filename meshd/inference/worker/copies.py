@@ -97,6 +97,8 @@ class WorkerCopies:
             end = reach(end - end % self._stage.block_rows)
         if end <= start:
             return 0
+        if ask.foreign:
+            self._sessions.never_cache(ask.session, ask.layers)
         if source and ask.move:
             self._sessions.rename(ask.source, ask.session, ask.layers)
         kept = start if source is None else end if ask.move else 0

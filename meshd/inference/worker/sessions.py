@@ -216,6 +216,10 @@ class Sessions(Generic[StateT]):
         self._forget((new, layers))
         self._table[new, layers] = self._table.pop((old, layers))
 
+    def never_cache(self, session: SessionId, layers: LayerRange) -> None:
+        """Keep nothing of this state when its session ends."""
+        self._prompts.pop((session, layers), None)
+
     @property
     def spare_bytes(self) -> int:
         """What neither sessions nor the prefix cache take of the budget."""
