@@ -323,6 +323,9 @@ class Config:
     copy_mbit: float | None = _option(
         _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
     )
+    generation_config: bool = _option(
+        _bool, True, "", "take the sampling that a request leaves open from the model's generation config"
+    )
     drain_battery: int = _option(
         _whole(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
     )

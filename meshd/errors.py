@@ -51,6 +51,12 @@ class ContextLengthExceeded(CallerError):
     code = "context_length_exceeded"
 
 
+class GrammarFailed(CallerError):
+    """A schema or grammar that is invalid, unsupported or too complex."""
+
+    code = "invalid_grammar"
+
+
 class BadTensor(CallerError):
     """A tensor body that does not match its header."""
 

@@ -242,6 +242,7 @@ class Offer:
     generation: int = 0
     loading: Loading | None = None
     layout: str = ""  # the format of its KV copies; "": it neither sends nor keeps any
+    guides: bool = False  # as an exit, it draws under constraints and scores prompts
 
 
 NO_OFFER: Final = Offer()

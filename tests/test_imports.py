@@ -25,10 +25,10 @@ PURE = [
         "election.": "capacity assign claims rebalance elector plan",
         "admission.": "book messages qspec",
         "doctor.": "finding layers nodes network diagnosis",
-        "chain.": "messages session steps timing hop hops recovery request transcript",
+        "chain.": "messages session steps timing hop hops recovery request transcript guide",
         "copies.": "messages placement pacing catalog",
         "client.": "entries answer",
-        "inference.": "copy_store scheduler engine text.text text.detokenize",
+        "inference.": "copy_store scheduler engine text.text text.detokenize text.tool_formats text.tool_parser text.grammar",
     }.items()
     for module in names.split()
 ]
@@ -47,6 +47,7 @@ DAEMON_MUST_NOT_LOAD = [
     "llama_cpp",
     "safetensors",
     "tokenizers",
+    "llguidance",
 ]
 
 # package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, device and signals.

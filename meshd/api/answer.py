@@ -53,7 +53,10 @@ class AnswerStream:
         text: Text,
         stops: tuple[str, ...],
         started: Started,
+        *,
+        markup: bool,
     ) -> None:
+        self._markup = markup
         self._events = events
         self._request = request
         self._text = text
@@ -64,6 +67,7 @@ class AnswerStream:
         self._first_piece: TextDelta | None = None
         self.started = started
         self.choices: list[Choice] = []
+        self.prompt_choices: tuple[Choice, ...] = ()  # `Tokens.prompt`
         self.finish_reason = ""
         self.report: Finished = _no_report(started)
         self.waited_ms = 0.0  # until the first piece
@@ -97,6 +101,7 @@ class AnswerStream:
             return None
         async for event in self._events:
             if isinstance(event, Tokens):
+                self.prompt_choices = self.prompt_choices or event.prompt
                 piece = await self._take(event.choices)
                 if self._stopped():
                     await self._stop()
@@ -128,7 +133,7 @@ class AnswerStream:
         return TextDelta(tuple(taken), text)
 
     async def _read(self, ids: list[int]) -> str:
-        return await _read(self._detokenizer, self._text, ids, self._request.eos_ids)
+        return await _read(self._detokenizer, self._text, ids, self._request.eos_ids, markup=self._markup)
 
     def _stopped(self) -> bool:
         """True once a stop string was met."""
@@ -151,12 +156,14 @@ class AnswerStream:
         self.report = Finished("stop", self.report.route, self.report.routing, (), timings)
 
 
-async def _read(detokenizer: Detokenizer, text: Text, ids: Sequence[int], eos_ids: frozenset[int]) -> str:
+async def _read(
+    detokenizer: Detokenizer, text: Text, ids: Sequence[int], eos_ids: frozenset[int], *, markup: bool = False
+) -> str:
     """The text that becomes certain with these ids; end tokens have none."""
     said = [token for token in ids if token not in eos_ids]
     if not said:
         return ""
-    return detokenizer.feed([await text.decode(part) for part in detokenizer.add(said)])
+    return detokenizer.feed([await text.decode(part, markup=markup) for part in detokenizer.add(said)])
 
 
 async def last_words(text: Text, request: GenerationRequest, stops: tuple[str, ...]) -> tuple[str, str]:
@@ -177,14 +184,14 @@ def _no_report(started: Started) -> Finished:
 
 @asynccontextmanager
 async def answering(
-    chain: Chain, text: Text, request: GenerationRequest, stops: tuple[str, ...]
+    chain: Chain, text: Text, request: GenerationRequest, stops: tuple[str, ...], *, markup: bool = False
 ) -> AsyncIterator[AnswerStream]:
     """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
     async with chain.generate(request) as events:
         started = await anext(events, None)
         if not isinstance(started, Started):
             raise PeerError("the chain's first event was not its start")
-        answer = AnswerStream(events, request, text, stops, started)
+        answer = AnswerStream(events, request, text, stops, started, markup=markup)
         await answer.prime()
         yield answer
 

@@ -18,6 +18,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from meshd.api import chain_api, sse, tensors, views
 from meshd.api.assets import assets
 from meshd.api.body import EntryModel, not_ready, owner
+from meshd.api.completion_request import read_chat, read_completion
 from meshd.api.connection import Budget, RequestPlan
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right
@@ -33,7 +34,7 @@ from meshd.api.message import (
     with_headers,
 )
 from meshd.api.node import ApiNode
-from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json, read_chat, read_completion
+from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets

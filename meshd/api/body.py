@@ -12,16 +12,18 @@ from typing import Any
 from meshd.api.fields import Fields, checked_text, shown
 from meshd.api.node import ApiNode
 from meshd.api.parameters import supported
+from meshd.api.tools import read_calls, read_tools
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
+from meshd.inference.text.tool_formats import described_turns, native_turns
 from meshd.vocabulary import ModelSpec
 
 MAX_MESSAGES = 4096
 _CHARS_PER_TOKEN = 8  # twice what usual text has
 _CUT_TOKENS = 16  # a truncated text may have this many more tokens than the whole
-ROLES = ("system", "user", "assistant", "developer")
+ROLES = ("system", "user", "assistant", "developer", "tool")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,40 +107,55 @@ async def refuse_hopeless(content: str, owner: EntryModel, param: str) -> None:
 
 
 async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
-    """Token ids of ``messages`` through the chat template. Raises CallerError, ContextLengthExceeded."""
+    """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded."""
     messages = read_messages(fields.get("messages"))
     variables = fields.get("chat_template_kwargs") or {}
-    text = "".join(message["content"] for message in messages)
+    tools, form = read_tools(fields).tools, owner.text.template.tools
+    messages = native_turns(messages, form) if form else described_turns(messages, tools)
+    if form and tools:
+        variables = {**variables, "tools": tools}
+    text = "".join(message["content"] + str(message.get("tool_calls", "")) for message in messages)
     await refuse_hopeless(text + (str(variables) if variables else ""), owner, "messages")
     # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
     thoughts = sum(len(message.get("reasoning_content", "")) for message in messages)
     if thoughts > _CHARS_PER_TOKEN * owner.spec.context:
-        messages = [{"role": message["role"], "content": message["content"]} for message in messages]
+        messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
     return await owner.text.chat(messages, variables)
 
 
 def read_messages(value: object) -> list[Mapping[str, Any]]:
-    """Chat messages with their content as plain text. Raises CallerError, or UnsupportedParameter for images and tools."""
+    """Chat messages with their content as plain text. Raises CallerError, or UnsupportedParameter for images."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
-    return [_message(item, f"messages[{index}]") for index, item in enumerate(value)]
+    names: dict[str, str] = {}
+    return [_message(item, f"messages[{index}]", names) for index, item in enumerate(value)]
 
 
-def _message(item: object, param: str) -> Mapping[str, Any]:
+def _message(item: object, param: str, names: dict[str, str]) -> Mapping[str, Any]:
+    """``names`` collects the tool of each call id, for templates that name it beside its result."""
     if not isinstance(item, dict):
         raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
     role = item.get("role")
-    if role in ("tool", "function") or item.get("tool_calls") or item.get("function_call"):
-        raise UnsupportedParameter(f"{param}: tools are not supported", param=param)
+    if role == "function" or item.get("function_call"):
+        raise UnsupportedParameter(f"{param}: functions are not supported; use tools", param=param)
     if role not in ROLES:
         raise CallerError(f"{param}.role must be one of {', '.join(ROLES)}, not {shown(role)}", param=f"{param}.role")
     content = item.get("content")
-    if content is None and role == "assistant":
+    if content is None and role in ("assistant", "tool"):
         content = ""
-    message = {"role": role, "content": _content(content, f"{param}.content")}
+    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content")}
     reasoning = item.get("reasoning_content")  # of an earlier answer; some templates repeat it
     if role == "assistant" and isinstance(reasoning, str):
         message["reasoning_content"] = reasoning.encode("utf-8", "replace").decode()
+    fields = Fields(item, f"{param}.")
+    if item.get("tool_calls"):
+        if role != "assistant":
+            raise CallerError(f"{param}.tool_calls needs the role assistant", param=f"{param}.tool_calls")
+        message["tool_calls"] = read_calls(fields)
+        names.update({call["id"]: call["function"]["name"] for call in message["tool_calls"]})
+    if role == "tool":
+        call_id = fields.text("tool_call_id")
+        message.update(tool_call_id=call_id, name=fields.text("name") or names.get(call_id, ""))
     return message
 
 

@@ -80,6 +80,11 @@ class Fields:
         self._document = document
         self._prefix = prefix
 
+    @property
+    def document(self) -> Mapping[str, Any]:
+        """The raw object."""
+        return self._document
+
     def get(self, name: str) -> Any:
         """The raw value; None when absent."""
         return self._document.get(name)
@@ -151,6 +156,13 @@ class Fields:
         """Token ids inside the vocabulary; None when absent."""
         value = self.get(name)
         return None if value is None else token_ids(value, self.param(name), vocab_size)
+
+    def objects(self, name: str, most: int) -> list[Fields]:
+        """A list of objects; empty when absent."""
+        items, param = self.get(name) if self.given(name) else [], self.param(name)
+        if not isinstance(items, list) or len(items) > most or not all(isinstance(item, dict) for item in items):
+            raise CallerError(f"{param} must be a list of at most {most} objects, not {shown(items)}", param=param)
+        return [Fields(item, prefix=f"{param}[{index}].") for index, item in enumerate(items)]
 
     def object(self, name: str) -> Fields:
         """A nested object; empty when absent."""

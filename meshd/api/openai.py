@@ -1,139 +1,30 @@
-"""The OpenAI-compatible API: requests and responses for chat and text completions, and the model list.
+"""The OpenAI-compatible API: responses for chat and text completions, and the model list.
 
-A stream sends pieces, exactly one chunk with a ``finish_reason``, the usage if requested, then ``[DONE]``. After a failure it
-sends one error event and no ``[DONE]``.
+A stream sends pieces, exactly one chunk with a ``finish_reason`` for each choice, the usage if requested, then ``[DONE]``. After
+a failure it sends one error event and no ``[DONE]``. Choices run one after another, so later ones find the prompt cached.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from meshd.api.answer import AnswerStream, answer_headers, answering, started_headers, usage_json
 from meshd.api.body import (
     EntryModel,
-    ParsedRequest,
-    chat_prompt,
-    read_sampling,
-    read_stops,
-    refuse_hopeless,
-    room_for,
-    with_room,
 )
-from meshd.api.fields import Fields, shown, token_ids
+from meshd.api.completion_request import CompletionRequest
 from meshd.api.message import Response, Writer, json_response
 from meshd.api.node import ApiNode
-from meshd.api.parameters import MAX_TOKENS
 from meshd.api.sse import DONE, SSE_HEADERS, frame
 from meshd.api.views import Hive
-from meshd.chain.request import GenerationRequest
-from meshd.errors import CallerError, ModelNotFound, UnsupportedParameter
+from meshd.errors import ModelNotFound
 from meshd.inference.engine import Choice
-from meshd.inference.text.detokenize import THINK, Reasoning
 from meshd.inference.text.text import Text
+from meshd.inference.text.tool_parser import CallDelta, MessageDelta
 from meshd.models.names import find_model, nearest_model
-
-# --- requests ---------------------------------------------------------------------------------------------------------
-# `parameters` has already normalised the parameter names. Pure except for tokenizer calls.
-
-MAX_LOGPROBS = 20
-COMPLETION_TOKENS = 16
-_TAIL_TOKENS = 16  # enough for <think> and a line break, in single bytes too
-
-
-@dataclass(frozen=True, slots=True)
-class CompletionRequest:
-    """A request and its response options. ``logprobs``: return them per token. ``reasoning`` is split from the text."""
-
-    asked: ParsedRequest
-    include_usage: bool
-    logprobs: bool
-    reasoning: Reasoning | None = None
-
-
-async def read_chat(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
-    """``POST /v1/chat/completions``."""
-    logprobs = fields.flag("logprobs")
-    alternatives = fields.integer("top_logprobs", 0, 0, MAX_LOGPROBS)
-    if alternatives and not logprobs:
-        raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
-    max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
-    wish = _Wish("messages", lambda: chat_prompt(fields, owner), max_tokens, alternatives if logprobs else None)
-    wanted = await _wanted(fields, owner, node, tenant, wish)
-    if not owner.text.template.thinks:
-        return wanted
-    tail = await owner.text.decode(wanted.asked.request.prompt[-_TAIL_TOKENS:])
-    return replace(wanted, reasoning=Reasoning(opened=tail.rstrip().endswith(THINK)))
-
-
-async def read_completion(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
-    """``POST /v1/completions``."""
-    alternatives = fields.integer("logprobs", 0, 0, MAX_LOGPROBS) if fields.given("logprobs") else None
-    max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens")
-    prompt = _one_prompt(fields.get("prompt"))
-
-    async def encode() -> Sequence[int]:
-        if isinstance(prompt, list):
-            return token_ids(prompt, "prompt", owner.spec.vocab_size)
-        await refuse_hopeless(prompt, owner, "prompt")
-        return await owner.text.encode(prompt)
-
-    wish = _Wish("prompt", encode, COMPLETION_TOKENS if max_tokens is None else max_tokens, alternatives)
-    return await _wanted(fields, owner, node, tenant, wish)
-
-
-@dataclass(frozen=True, slots=True)
-class _Wish:
-    """What the two kinds of completion spell differently. ``param`` is where the prompt came from."""
-
-    param: str
-    encode: Callable[[], Awaitable[Sequence[int]]]
-    max_tokens: int | None
-    logprobs: int | None
-
-
-async def _wanted(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str, wish: _Wish) -> CompletionRequest:
-    sampling = read_sampling(fields, node, temperature=1.0, logprobs=wish.logprobs)
-    stops = read_stops(fields)
-    stream = fields.flag("stream")
-    include_usage = fields.object("stream_options").flag("include_usage")
-    prompt = tuple(await wish.encode())
-    room = room_for(prompt, owner.spec, wish.param)
-    request = GenerationRequest(
-        prompt=prompt,
-        max_tokens=with_room(wish.max_tokens, room),
-        sampling=sampling,
-        eos_ids=owner.text.eos_ids,
-        sticky=node.sticky,
-        tenant=tenant,
-    )
-    return CompletionRequest(ParsedRequest(request, stops, stream), include_usage, wish.logprobs is not None)
-
-
-def _max_tokens(fields: Fields, *names: str) -> int | None:
-    """The first of the two names that is given; both are checked."""
-    given = [fields.integer(name, 0, 1, MAX_TOKENS) for name in names if fields.given(name)]
-    return given[0] if given else None
-
-
-def _one_prompt(value: object) -> str | list[object]:
-    """A string or a list of ids; a list of one of them counts as that one."""
-    if isinstance(value, list) and len(value) == 1 and isinstance(value[0], str | list):
-        value = value[0]
-    if isinstance(value, str):
-        return Fields({"prompt": value}).text("prompt")
-    if isinstance(value, list):
-        if any(isinstance(item, str | list) for item in value):
-            raise UnsupportedParameter(
-                "several prompts in one request are not supported; send one each", param="prompt"
-            )
-        return value
-    raise CallerError(f"prompt must be a string or a list of token ids, not {shown(value)}", param="prompt")
-
-
-# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def models_json(hives: Sequence[Hive]) -> dict[str, Any]:
@@ -163,19 +54,6 @@ def _model(hive: Hive) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Said:
-    """Text of an answer, and its reasoning apart."""
-
-    text: str = ""
-    reasoning: str = ""
-
-    @property
-    def thought(self) -> dict[str, str]:
-        """The field that only answers with reasoning have."""
-        return {"reasoning_content": self.reasoning} if self.reasoning else {}
-
-
-@dataclass(frozen=True, slots=True)
 class _Shape:
     """What differs between the two kinds of completion."""
 
@@ -183,24 +61,6 @@ class _Shape:
     chunk_kind: str
     prefix: str
     chat: bool
-
-    def choice(self, said: _Said, logprobs: Any, finish: str | None, *, first: bool = False) -> dict[str, Any]:
-        """A choice of a stream's chunk."""
-        common = {"index": 0, "logprobs": logprobs, "finish_reason": finish}
-        if not self.chat:
-            return {**common, "text": said.text}
-        delta: dict[str, Any] = {"role": "assistant"} if first else {}
-        if first or said.text:
-            delta["content"] = said.text
-        return {**common, "delta": delta | said.thought}
-
-    def whole(self, said: _Said, logprobs: Any, finish: str) -> dict[str, Any]:
-        """The choice of a whole answer."""
-        common = {"index": 0, "logprobs": logprobs, "finish_reason": finish}
-        if not self.chat:
-            return {**common, "text": said.text}
-        message = {"role": "assistant", "content": said.text, "refusal": None}
-        return {**common, "message": message | said.thought}
 
 
 CHAT = _Shape("chat.completion", "chat.completion.chunk", "chatcmpl-", chat=True)
@@ -211,92 +71,130 @@ async def answer_openai(
     shape: _Shape, wanted: CompletionRequest, owner: EntryModel, node: ApiNode, writer: Writer
 ) -> Response | None:
     """Run a request and format its answer in ``shape``."""
-    asked = wanted.asked
-    telling = _Telling(shape, wanted, owner)
-    if asked.stream:
-        async with answering(node.chain, owner.text, asked.request, asked.stops) as answer:
-            await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
-            await telling.stream(answer, writer)
-        return None
-    async with answering(node.chain, owner.text, asked.request, asked.stops) as answer:
-        document = await telling.whole(answer)
-    return json_response(document, headers=answer_headers(answer.report, node.directory()))
+    cut = () if wanted.cut_to is None else (("X-Mesh-Max-Tokens", str(wanted.cut_to)),)
+    head: dict[str, Any] = {}
+    choices = []
+    prompt_tokens = answer_tokens = cached_tokens = 0
+
+    async def send(choice: dict[str, Any]) -> None:
+        await writer.send(frame({**head, "choices": [choice], **({"usage": None} if wanted.include_usage else {})}))
+
+    for index, request in enumerate(wanted.generations):
+        async with answering(node.chain, owner.text, request, wanted.stops, markup=wanted.markup) as answer:
+            head = head or _head(shape, answer, owner, stream=wanted.stream)
+            choice = _ChoiceWriter(index, answer, wanted, owner.text, chat=shape.chat)
+            if wanted.stream and index == 0:
+                await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms), *cut))
+            if wanted.stream:
+                await choice.stream(send)
+            else:
+                choices.append(await choice.whole())
+        answer_tokens += 0 if wanted.prompt_only else len(answer.choices)
+        if index % wanted.n == 0:
+            prompt_tokens += len(request.prompt)
+            cached_tokens += answer.report.cached_tokens
+    document = {**head, "choices": choices, "usage": usage_json(prompt_tokens, answer_tokens, cached_tokens)}
+    if not wanted.stream:
+        return json_response(document, headers=(*answer_headers(answer.report, node.directory()), *cut))
+    if wanted.include_usage:
+        await writer.send(frame(document))
+    await writer.send(DONE)
+    return None
 
 
-class _Telling:
-    """Makes one answer's documents."""
+def _head(shape: _Shape, answer: AnswerStream, owner: EntryModel, *, stream: bool) -> dict[str, Any]:
+    return {
+        "id": shape.prefix + answer.session,
+        "object": shape.chunk_kind if stream else shape.kind,
+        "created": int(time.time()),
+        "model": owner.spec.name,
+        "system_fingerprint": owner.spec.digest,
+    }
 
-    def __init__(self, shape: _Shape, wanted: CompletionRequest, owner: EntryModel) -> None:
-        self._shape = shape
+
+class _ChoiceWriter:
+    """Formats one of a response's ``choices``."""
+
+    def __init__(self, index: int, answer: AnswerStream, wanted: CompletionRequest, text: Text, *, chat: bool) -> None:
+        self._index = index
+        self._answer = answer
         self._wanted = wanted
-        self._owner = owner
-        self._created = int(time.time())
-        self._logprobs = _Logprobs(owner.text, chat=shape.chat)
+        self._request = wanted.generations[index]
+        self._text = text
+        self._chat = chat
+        self._parser = wanted.parser()
+        self._logprobs = None if self._request.sampling.logprobs is None else _Logprobs(text, chat=chat)
 
-    async def whole(self, answer: AnswerStream) -> dict[str, Any]:
-        text = "".join([piece.text async for piece in answer])
-        begun, ended = self._said(text), self._rest()
-        said = _Said(begun.text + ended.text, begun.reasoning + ended.reasoning)
-        logprobs = await self._told_logprobs(answer.choices)
-        choice = self._shape.whole(said, logprobs, answer.finish_reason)
-        return {**self._head(answer, self._shape.kind), "choices": [choice], "usage": self._usage(answer)}
+    async def whole(self) -> dict[str, Any]:
+        text, tokens = await self._echo()
+        said = MessageDelta(text)
+        async for piece in self._answer:
+            if not self._wanted.prompt_only:
+                said.extend(self._parser.push(piece.text))
+                tokens += self._without_end(piece.choices)
+        said.extend(self._parser.push("", last=True))
+        choice = self._common(await self._logprobs.told(tokens) if self._logprobs else None, self._finish_reason())
+        if not self._chat:
+            return {**choice, "text": said.content}
+        message = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
+        return {**choice, "message": message | self._delta(said)}
 
-    async def stream(self, answer: AnswerStream, writer: Writer) -> None:
-        if self._shape.chat:
-            await writer.send(frame(self._chunk(answer, self._shape.choice(_Said(), None, None, first=True))))
-        async for piece in answer:
-            logprobs = await self._told_logprobs(piece.choices) if piece.choices else None
-            said = self._said(piece.text)
-            if said != _Said() or logprobs:
-                await writer.send(frame(self._chunk(answer, self._shape.choice(said, logprobs, None))))
-        if (said := self._rest()) != _Said():
-            await writer.send(frame(self._chunk(answer, self._shape.choice(said, None, None))))
-        await writer.send(frame(self._chunk(answer, self._shape.choice(_Said(), None, answer.finish_reason))))
-        if self._wanted.include_usage:
-            last = {**self._head(answer, self._shape.chunk_kind), "choices": [], "usage": self._usage(answer)}
-            await writer.send(frame(last))
-        await writer.send(DONE)
+    async def stream(self, send: Callable[[dict[str, Any]], Awaitable[None]]) -> None:
+        async def chunk(said: MessageDelta, tokens: Sequence[Choice] | None, finish: str | None = None) -> None:
+            logprobs = await self._logprobs.told(tokens) if self._logprobs and tokens is not None else None
+            if said or logprobs or finish:
+                body = {"delta": self._delta(said)} if self._chat else {"text": said.content}
+                await send(self._common(logprobs, finish) | body)
 
-    def _said(self, text: str) -> _Said:
-        if self._wanted.reasoning is None:
-            return _Said(text)
-        reasoning, text = self._wanted.reasoning.push(text)
-        return _Said(text, reasoning)
+        if self._chat:
+            await send({**self._common(None, None), "delta": {"role": "assistant", "content": ""}})
+        text, tokens = await self._echo()
+        await chunk(MessageDelta(text), tokens or None)
+        async for piece in self._answer:
+            if not self._wanted.prompt_only:
+                await chunk(self._parser.push(piece.text), self._without_end(piece.choices) if piece.choices else None)
+        await chunk(self._parser.push("", last=True), None)
+        await chunk(MessageDelta(), None, self._finish_reason())
 
-    def _rest(self) -> _Said:
-        """What was held back."""
-        if self._wanted.reasoning is None:
-            return _Said()
-        reasoning, text = self._wanted.reasoning.finish()
-        return _Said(text, reasoning)
+    async def _echo(self) -> tuple[str, list[Choice]]:
+        """The prompt's text and tokens, if they are wanted. Its first token has no logprob."""
+        if not self._wanted.echo:
+            return "", []
+        prompt = self._request.prompt
+        return await self._text.decode(prompt), [Choice(0, prompt[0], prompt[0], 0.0), *self._answer.prompt_choices]
 
-    def _chunk(self, answer: AnswerStream, choice: dict[str, Any]) -> dict[str, Any]:
-        chunk = {**self._head(answer, self._shape.chunk_kind), "choices": [choice]}
-        return {**chunk, "usage": None} if self._wanted.include_usage else chunk
+    def _without_end(self, tokens: Sequence[Choice]) -> list[Choice]:
+        """With ``echo`` the end token stays: evaluation harnesses cut off the last entry, whatever it is."""
+        return [choice for choice in tokens if self._wanted.echo or choice.token not in self._request.eos_ids]
 
-    def _head(self, answer: AnswerStream, kind: str) -> dict[str, Any]:
+    def _finish_reason(self) -> str:
+        reason = "length" if self._wanted.prompt_only else self._answer.finish_reason
+        return "tool_calls" if self._parser.calls and reason == "stop" else reason
+
+    def _common(self, logprobs: dict[str, Any] | None, finish: str | None) -> dict[str, Any]:
+        return {"index": self._index, "logprobs": logprobs, "finish_reason": finish}
+
+    def _delta(self, said: MessageDelta) -> dict[str, Any]:
+        calls = [self._call(call) for call in said.calls]
+        parts = {"content": said.content, "reasoning_content": said.reasoning, "tool_calls": calls}
+        return {name: part for name, part in parts.items() if part}
+
+    def _call(self, call: CallDelta) -> dict[str, Any]:
+        place = {"index": call.index} if self._wanted.stream else {}
+        if not call.name:
+            return {**place, "function": {"arguments": call.arguments}}
+        function = {"name": call.name, "arguments": call.arguments}
         return {
-            "id": self._shape.prefix + answer.session,
-            "object": kind,
-            "created": self._created,
-            "model": self._owner.spec.name,
-            "system_fingerprint": self._owner.spec.digest,
+            **place,
+            "id": f"call_{self._answer.session[:22]}{call.index:02}",
+            "type": "function",
+            "function": function,
         }
-
-    def _usage(self, answer: AnswerStream) -> dict[str, Any]:
-        prompt = len(self._wanted.asked.request.prompt)
-        return usage_json(prompt, len(answer.choices), answer.report.cached_tokens)
-
-    async def _told_logprobs(self, choices: Sequence[Choice]) -> dict[str, Any] | None:
-        if not self._wanted.logprobs:
-            return None
-        ends = self._wanted.asked.request.eos_ids
-        return await self._logprobs.told([choice for choice in choices if choice.token not in ends])
 
 
 @dataclass(slots=True)
 class _Logprobs:
-    """Log probabilities with each token's own text. Half a character alone has no text of its own: then ``bytes`` is null."""
+    """Log probabilities with each token's own text. Part of a character shows as U+FFFD, and ``bytes`` has its bytes."""
 
     text: Text
     chat: bool
@@ -321,7 +219,10 @@ class _Logprobs:
             tokens.append(string)
             offsets.append(self._offset)
             self._offset += len(string)
-            tops.append({await self._string(token): logprob for token, logprob in choice.top})
+            top: dict[str, float] = {}
+            for token, logprob in choice.top:  # of tokens with the same text, the likeliest counts
+                top.setdefault(await self._string(token), logprob)
+            tops.append(top if choice.position else None)
         return {
             "tokens": tokens,
             "token_logprobs": [choice.logprob for choice in choices],
@@ -336,7 +237,7 @@ class _Logprobs:
         return {
             "token": string,
             "logprob": -9999.0 if logprob is None else logprob,
-            "bytes": list(string.encode()) if whole else None,
+            "bytes": list(string.encode() if whole else await self.text.piece(token)),
         }
 
     async def _string(self, token: int) -> str:

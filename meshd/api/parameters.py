@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from meshd.api.fields import Fields, shown
+from meshd.api.structured import STRUCTURE_PARAMETERS
+from meshd.api.tools import MAX_TOOLS
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import TemplateFacts
 
@@ -22,12 +24,15 @@ MAX_STOP_CHARS: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """What differs between the routes: their default temperature, the seed that means "any", as on other servers, and parameters
-    of the table that they read themselves."""
+    """What differs between the routes: their default temperature (None: the model's), the seed that means "any", as on other
+    servers, and parameters of the table that they read themselves."""
 
-    temperature: float = 1.0
+    temperature: float | None = None
     any_seed: int | None = -1
-    reads: frozenset[str] = frozenset({"max_completion_tokens"})
+    reads: frozenset[str] = frozenset(
+        {"max_completion_tokens", "tools", "tool_choice", "n", "echo", "logit_bias", "min_tokens", "ignore_eos"}
+        | set(STRUCTURE_PARAMETERS)
+    )
 
 
 CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=frozenset())
@@ -71,6 +76,14 @@ def supported(fields: Fields, name: str, default: Any) -> Any:
     return _SUPPORTED[name](fields, name) if fields.given(name) else default
 
 
+def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> Fields:
+    """Fill in the sampling that a request leaves open. Invalid defaults are skipped, and temperature 0 stays plain greedy."""
+    changes: dict[str, Any] = {}
+    for name, value in defaults.items() if fields.get("temperature") != 0 else ():
+        _take(name, value, fields, changes)
+    return fields.replaced(changes)
+
+
 # --- the other rows of the table --------------------------------------------------------------------------------------
 
 
@@ -88,7 +101,7 @@ class _Reasoning:
 
 @dataclass(frozen=True, slots=True)
 class _Refused:
-    """Answered with a 400, except for values that change nothing."""
+    """Answered with a 400, except for values that change nothing, and on routes that read it (`Dialect.reads`)."""
 
     harmless: Callable[[Any], bool]
 
@@ -197,10 +210,9 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     if not fields.given("messages"):
         template = TemplateFacts()  # it is not used
     rows = list(_given(fields, dialect))
-    for name, row, value in rows:
-        if isinstance(row, _Refused) and not row.harmless(value):
-            raise UnsupportedParameter(f"{name} = {shown(value)} is not supported here", param=name)
-    changes: dict[str, Any] = {}
+    refuse(fields, *(name for name, row, _ in rows if isinstance(row, _Refused)))
+    # A value that changes nothing counts as not given, whatever its type. With tools, every tool_choice matters.
+    changes: dict[str, Any] = {name: None for name in dialect.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [
         name
@@ -218,7 +230,29 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         for name, row, value in rows
         if isinstance(row, _Ignored) and not row.harmless(value) and row.matters(whole, template)
     ]
-    return whole, tuple(lost)
+    return whole, (*lost, *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+
+
+def refuse(fields: Fields, *names: str) -> None:
+    """Raise UnsupportedParameter if one of these parameters would change the answer."""
+    for name in names:
+        if fields.given(name) and not _is_harmless(fields, name):
+            raise UnsupportedParameter(f"{name} = {shown(fields.get(name))} is not supported here", param=name)
+
+
+def _is_harmless(fields: Fields, name: str) -> bool:
+    return isinstance(row := _ROWS.get(name), _Refused) and row.harmless(fields.get(name))
+
+
+def _is_strict_unforced(fields: Fields) -> bool:
+    """True for strict tools in an answer without a grammar."""
+    if (
+        not fields.get("tools")
+        or fields.get("tool_choice") not in (None, "auto")
+        or any(map(fields.given, STRUCTURE_PARAMETERS))
+    ):
+        return False
+    return any(tool.object("function").get("strict") for tool in fields.objects("tools", MAX_TOOLS))
 
 
 def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:

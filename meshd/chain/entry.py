@@ -25,7 +25,7 @@ import trio
 from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
-from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided
+from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided, unguided_exits
 from meshd.chain.relay import StateSource
 from meshd.chain.request import (
     Closed,
@@ -345,12 +345,30 @@ class Entry:
         while True:
             now = trio.current_time()
             try:
-                return self._begun_route(answer, request) or parts.planner.choose(
+                planned = self._begun_route(answer, request) or parts.planner.choose(
                     parts.roster.directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now
                 )
+                return self._with_guided_exit(planned, spec, now) if request.guided else planned
             except StageUnavailable as error:
                 self._wait_or_raise(answer, error, now, proven_by=give_up)
             await trio.sleep(RETRY_S)
+
+    def _with_guided_exit(self, planned: PlannedRoute, spec: ModelSpec, now: float) -> PlannedRoute:
+        """Return ``planned``, or another route if its exit reads no guides. Raises StageUnavailable."""
+        planner, directory, last = self._parts.planner, self._parts.roster.directory, planned.hops[-1]
+        old = unguided_exits(directory, spec.whole)
+        if last.node_id not in old:
+            return planned
+        hops = planner.replace(directory, spec.digest, spec.whole, avoid=old, arith="", now=now)
+        if not hops:
+            lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
+            raise StageUnavailable(
+                [last.layers], why=f"upgrade {directory.label(last.node_id)}: its version lacks {lacks}"
+            )
+        nodes = tuple(hop.node_id for hop in hops)
+        return replace(
+            planner.choose(directory, spec.digest, spec.num_layers, pinned=nodes, now=now), mode="greedy-fallback"
+        )
 
     def _wait_or_raise(self, answer: _Answer, gap: StageUnavailable, now: float, *, proven_by: float) -> None:
         """Return if the missing layers are worth waiting for, else raise why not."""
@@ -393,6 +411,8 @@ class Entry:
     ) -> tuple[Session, str]:
         """Run one session to its end; raise its error if it fails."""
         parts, spec, began = self._parts, answer.spec, trio.current_time()
+        # Released exits of the rehearsal model leave a window's own tokens out of its penalties.
+        drafted = request.drafts and not (request.sampling.needs_history and spec.dtype == "hash")
         core = Session(
             session,
             parts.self_id,
@@ -400,9 +420,11 @@ class Entry:
             digest=spec.digest,
             num_layers=spec.num_layers,
             route=planned.hops,
-            replicas=DirectoryReplicas(parts.planner, parts.roster.current, spec.digest, planned.hops),
+            replicas=DirectoryReplicas(
+                parts.planner, parts.roster.current, spec.digest, planned.hops, guided=request.guided
+            ),
             now=began,
-            drafts=parts.drafts(request) if parts.drafts and request.drafts else None,
+            drafts=parts.drafts(request) if parts.drafts and drafted else None,
             chunk_rows=chunk_rows_of(spec.dtype),
         )
         parts.planner.begin(planned, began)
@@ -490,7 +512,7 @@ class Entry:
                     self._streams.send(effect.to, effect.message, effect.via)
                 case Emit():
                     answer.token_times += [trio.current_time()] * len(effect.choices)
-                    answer.put(Tokens(effect.choices))
+                    answer.put(Tokens(effect.choices, driven.core.scores))
                 case Watch():
                     if effect.node != self._parts.self_id:
                         driven.watched.add(effect.node)

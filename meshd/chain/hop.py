@@ -30,6 +30,7 @@ from msgspec import Struct, structs
 
 from meshd.chain.effects import Compute, ReadLog, Send, TakeOver
 from meshd.chain.effects import HopEffect as Effect
+from meshd.chain.guide import Guide
 from meshd.chain.messages import MAX_STANDBYS, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
@@ -132,6 +133,7 @@ class HopSession:
         self._announced: Route = ()
         self._restoring: int | None = None  # the ticket of a `TakeOver`
         self._copied = 0
+        self._guide: Guide | None = None  # at the exit: the latest one, whole
         self._self = self_id
         self._held = HeldSteps()
         self._origin = step.plan.origin
@@ -175,6 +177,11 @@ class HopSession:
         key = step.key
         if key <= self._last or any(item.step.key == key for item in self._queue):
             return []
+        if step.guide is not None and len(step.plan.route) == 1:
+            self._guide = step.guide.after(self._guide)
+            if self._guide is None:
+                return []
+            step = structs.replace(step, guide=self._guide)
         item = _Queued(step, source, now, now + step.remaining_ms / 1000.0)
         if step.n == 0:
             if self._held.reaches(step):
@@ -424,6 +431,8 @@ class HopSession:
             sampling=plan.sampling if last else None,
             history=step.history if last else (),
         )
+        if last and (guide := step.guide) is not None:
+            run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
         return self._start(item, run)
 
     def _compute_fill(self, fill: Fill) -> Compute:

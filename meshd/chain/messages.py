@@ -27,6 +27,7 @@ from typing import Annotated, Any, Final, get_args
 
 from msgspec import Meta, Struct, field, structs
 
+from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, Sampling
@@ -151,7 +152,7 @@ class Step(Payload, frozen=True):
 
     KIND = "chain.step"
     BODY = "rows"
-    SPARSE = ("guess", "recent")
+    SPARSE = ("guess", "recent", "guide")
 
     plan: Plan
     seq: Count
@@ -165,6 +166,7 @@ class Step(Payload, frozen=True):
     rows: bytes = b""
     guess: _Guess = ()
     recent: _Guess = ()
+    guide: Guide | None = None
 
     def __post_init__(self) -> None:
         if self.emit > self.n or len(self.guess) > self.n or len(self.recent) > self.start:
@@ -172,9 +174,17 @@ class Step(Payload, frozen=True):
 
     def to_wire(self) -> object:
         """The history is too long for the header, which holds only its length. Its ids follow the rows as int32."""
-        count = len(self.history)
-        rows = self.rows + struct.pack(f"<{count}i", *self.history) if count else self.rows
-        return structs.replace(self, plan=self.plan.packed, history=count, trail=_short(self.trail), rows=rows)
+        tail = struct.pack(f"<{len(self.history)}i", *self.history) if self.history else b""
+        if self.guide is not None:
+            tail += self.guide.as_history()
+        return structs.replace(
+            self,
+            plan=self.plan.packed,
+            history=len(tail) // 4,
+            trail=_short(self.trail),
+            rows=self.rows + tail,
+            guide=None,
+        )
 
     @classmethod
     def from_wire_untrusted(cls, fields: dict[str, Any]) -> dict[str, Any]:
@@ -182,8 +192,9 @@ class Step(Payload, frozen=True):
         split = len(body) - 4 * extras.history
         if split < 0:
             raise BadFrame("history: longer than the body")
-        history = struct.unpack_from(f"<{extras.history}i", body, split) if extras.history else ()
-        fields.update(plan=plan_untrusted(extras.plan), history=history, rows=body[:split])
+        ids, guide = split_history_untrusted(body[split:])
+        history = struct.unpack(f"<{len(ids) // 4}i", ids) if ids else ()
+        fields.update(plan=plan_untrusted(extras.plan), history=history, rows=body[:split], guide=guide)
         return fields
 
     @property
@@ -276,6 +287,7 @@ class LossReason(StrEnum):
     STALE = "stale"  # another range, model or engine generation than the step names
     ENGINE = "engine"
     ROWS = "rows"  # it sent rows that no honest stage makes
+    GRAMMAR = "grammar"  # the request's own fault: every exit would fail
 
 
 class Lost(_OfAttempt, frozen=True):

@@ -403,10 +403,29 @@ class LoadingPace:
         return AGAIN_S if done <= 0.0 else min(LONGEST_S, max(1.0, (1.0 - progress) * (now - self._since) / done))
 
 
-class DirectoryReplicas:
-    """Replicas of the model ``digest``."""
+def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
+    """The nodes that would draw without the constraint if they ran the end of ``layers``."""
+    offers = ((node, member.advert.offer) for node, member in directory.members.items())
+    return {
+        node
+        for node, offer in offers
+        if not offer.guides and offer.layers and offer.layers.end == offer.num_layers == layers.end
+    }
 
-    def __init__(self, planner: Planner, directory: Callable[[], Directory], digest: str, route: Route = ()) -> None:
+
+class DirectoryReplicas:
+    """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides."""
+
+    def __init__(
+        self,
+        planner: Planner,
+        directory: Callable[[], Directory],
+        digest: str,
+        route: Route = (),
+        *,
+        guided: bool = False,
+    ) -> None:
+        self._guided = guided
         self._planner = planner
         self._directory = directory
         self._digest = digest
@@ -415,6 +434,8 @@ class DirectoryReplicas:
         self._remember(route)
 
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
+        if self._guided:
+            avoid = {*avoid, *unguided_exits(self._directory(), layers)}
         found = self._planner.replace(self._directory(), self._digest, layers, avoid=avoid, arith=arith, now=now)
         if found:
             found = self._over_standbys(layers, found, avoid=avoid, arith=arith, now=now) or found

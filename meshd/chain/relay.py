@@ -18,7 +18,7 @@ from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Ou
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
-from meshd.errors import BadTensor, Busy, MeshdError, NeedRows, RangeNotHeld
+from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
@@ -248,5 +248,10 @@ def _trouble(error: MeshdError) -> Missing | RunFailed:
     """Map an engine error to a hop outcome."""
     if isinstance(error, NeedRows):
         return Missing(error.have)
-    why = {Busy: LossReason.FULL, RangeNotHeld: LossReason.STALE, BadTensor: LossReason.ROWS}
+    why = {
+        Busy: LossReason.FULL,
+        RangeNotHeld: LossReason.STALE,
+        BadTensor: LossReason.ROWS,
+        GrammarFailed: LossReason.GRAMMAR,
+    }
     return RunFailed(next((why[kind] for kind in why if isinstance(error, kind)), LossReason.ENGINE), error.message)

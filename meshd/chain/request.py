@@ -13,7 +13,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from meshd.inference.engine import Choice, Sampling
+from meshd.inference.engine import Choice, Constraint, Sampling
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
@@ -38,6 +38,13 @@ class GenerationRequest:
     stall_s: float = 60.0
     tenant: str = ""
     drafts: bool = True  # speculative decoding; changes the speed, never the answer
+    constraint: Constraint | None = None
+    score_prompt: bool = False  # see `Tokens.prompt`
+
+    @property
+    def guided(self) -> bool:
+        """Whether it needs an exit that reads guides (`Offer.guides`)."""
+        return self.constraint is not None or self.score_prompt
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +104,9 @@ class Tokens(Struct, frozen=True):
     """New tokens in order. An end token is included (the API leaves it out of text)."""
 
     choices: tuple[Choice, ...]
+    prompt: tuple[
+        Choice, ...
+    ] = ()  # with ``score_prompt``: the prompt's tokens from the second on, with their logprobs
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,10 +48,10 @@ from meshd.chain.messages import (
 )
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
-from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder
+from meshd.chain.steps import ASKED_TOKENS, SCORED_ROWS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder
 from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.dtypes import CHUNK_ROWS
-from meshd.errors import Busy, DeadlineExceeded, MeshdError, StageUnavailable
+from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
@@ -115,9 +115,8 @@ class Session:
         self._self = self_id
         self._request = request
         self._replicas = replicas
-        self._chunk_rows = chunk_rows
-        # Penalties make every row's draw depend on the tokens before it, which a window's rows cannot know.
-        self._drafts = None if request.sampling.needs_history else drafts
+        self._chunk_rows = SCORED_ROWS if request.score_prompt else chunk_rows
+        self._drafts = drafts
         self._steps = StepBuilder(session, self_id, request, digest, num_layers)
         self._replacements = ReplacementPolicy(self_id, replicas)
         self._liveness = HopLiveness(self_id)
@@ -164,6 +163,11 @@ class Session:
         return self._steps.ids
 
     @property
+    def scores(self) -> tuple[Choice, ...]:
+        """`Tokens.prompt`."""
+        return self._steps.scores
+
+    @property
     def unfinished(self) -> Route:
         """The route that computed a part of the prompt, while no token came of it; else ()."""
         return self._computed_on if self._acked < self._steps.prompt_len else ()
@@ -187,7 +191,7 @@ class Session:
         route = self._current.route
         self._hedge_timer.row_s = self._replicas.expected_s(route, 64) / 64.0
         self._hedge_timer.step_s = self._replicas.expected_s(route, 1)
-        if len(self.ids) < ASKED_TOKENS or not self._request.sticky:
+        if len(self.ids) < ASKED_TOKENS or not self._request.sticky or self._steps.scoring:
             return self._begin(route, (), now)
         return self._open(route, now)
 
@@ -288,8 +292,8 @@ class Session:
                 self._prepared.ready = True
             return []
         attempt = self._attempts.get(reply.attempt)
-        if reply.end - len(reply.guess) > len(self.ids):
-            return []  # covers rows that were never sent
+        if reply.end - len(reply.guess) > len(self.ids) or (self._steps.scoring and not self._steps.score(reply)):
+            return []  # covers rows that were never sent, or leaves a gap in the scores
         if attempt is None and not any(choice.position == len(self.ids) for choice in reply.choices):
             return []
         taken = self._steps.take(reply)
@@ -324,6 +328,8 @@ class Session:
             or Hop(lost.node, lost.layers) not in {Hop(hop.node_id, hop.layers) for hop in attempt.route}
         ):
             return []
+        if lost.why is LossReason.GRAMMAR:
+            return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
         return self._lose({lost.node}, lost.why, source, now)
 
     def _progressed(self, progress: Progress, source: NodeId, now: float) -> list[Effect]:
@@ -377,6 +383,8 @@ class Session:
     def _adopt(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> list[Effect]:
         """The token came through ``winner``: it is the route from now on."""
         self._learn(winner, reply, tokens, now)
+        if self._request.guided:
+            self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
         effects: list[Effect] = [Recovered(self._recovery(swap, winner, reply, now)) for swap in winner.swaps]
         self.recoveries += [effect.recovery for effect in effects if isinstance(effect, Recovered)]
         for swap in winner.swaps:
@@ -637,6 +645,7 @@ class Session:
         """Re-send a lost step over the same route as a new attempt."""
         old = self._current
         old.dead = True
+        self._steps.guided.clear()
         return self._begin(old.route, old.swaps, now, replayed=old.replayed)
 
     def _hedge(self, slow: set[NodeId], reason: str, now: float) -> list[Effect]:

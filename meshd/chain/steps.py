@@ -14,16 +14,18 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.chain.drafts import MAX_DRAFTS
+from meshd.chain.guide import Guide
 from meshd.chain.hop import FILL_ROWS
 from meshd.chain.messages import Fill, Need, Open, Phase, Plan, Progress, Reply, Step
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
 from meshd.dtypes import CHUNK_ROWS
-from meshd.inference.engine import Choice
+from meshd.inference.engine import Choice, Constraint
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
+SCORED_ROWS: Final = 32  # in a step: their choices, with all alternatives, fit the head of one reply
 RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 
 
@@ -93,6 +95,10 @@ class StepBuilder:
         self._eos_ids = request.eos_ids
         self._sampling = request.sampling
         self._tenant = tenant_key(request.tenant)
+        self._constraint = (request.constraint or Constraint()) if request.guided else None
+        self.scoring = request.score_prompt and not request.forced
+        self.scores: tuple[Choice, ...] = ()  # of the prompt, from position 1 on
+        self.guided: dict[Hop, int] = {}  # the exit that has the constraint, and how many ids of the answer it has
         self._seq = 0
         self._planned: Plan | None = None  # of the latest step
         self._guessed_from: int | None = None  # the first position that was ever sent as a guess
@@ -129,6 +135,13 @@ class StepBuilder:
             for n in [min(FILL_ROWS, need.upto - start)]
         ]
 
+    def score(self, reply: Reply) -> bool:
+        """Keep the reply's scores of the prompt. False if earlier ones were lost: then the reply must not count."""
+        for choice in reply.choices:
+            if choice.position == len(self.scores) + 1 < self.prompt_len:
+                self.scores += (choice,)
+        return len(self.scores) >= min(reply.end, self.prompt_len - 1)
+
     def take(self, reply: Reply) -> list[Choice]:
         """Append and return the reply's tokens that continue the answer.
 
@@ -164,7 +177,10 @@ class StepBuilder:
         if guess and self._guessed_from is None:
             self._guessed_from = len(self.ids)
         doubted = start if self._guessed_from is None else max(self._guessed_from, start - MAX_DRAFTS)
-        history = self.ids[self.prompt_len :] if emit and self._sampling.needs_history else []
+        targets = tuple(self.ids[start + 1 : min(start + n + 1, self.prompt_len)]) if self.scoring else ()
+        emit += len(targets)
+        guide = self._guide(route[-1], targets) if emit and self._constraint else None
+        history = self.ids[self.prompt_len :] if emit and not guide and self._sampling.needs_history else []
         return Step(
             plan=self._plan(attempt, route),
             seq=self._seq,
@@ -177,7 +193,13 @@ class StepBuilder:
             rows=pack_ids(ids),
             guess=guess,
             recent=tuple(self.ids[doubted:start]),
+            guide=guide,
         )
+
+    def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
+        known = self.guided.get(exit_hop, 0)
+        constraint = None if exit_hop in self.guided else self._constraint
+        return Guide(constraint, known, tuple(self.ids[self.prompt_len + known :]), targets)
 
     def _plan(self, attempt: int, route: Route) -> Plan:
         """An attempt has one route, so its steps share one plan."""

@@ -146,6 +146,7 @@ class _Advert(Struct, omit_defaults=True):
     former: _Id | None = field(name="f", default=None)
     more: list[_Advert] = field(name="o", default_factory=list)  # further offers, with only the fields of an offer
     layout: _Word = field(name="k", default="")
+    guides: bool = field(name="G", default=False)
 
 
 def encode_advert(advert: Advert) -> bytes:
@@ -204,6 +205,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         dtype=offer.dtype,
         arith=offer.arith,
         layout=offer.layout,
+        guides=offer.guides,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -219,7 +221,16 @@ def _offer(read: _Advert) -> Offer:
             _convert((load.start, load.end), LayerRange), load.stage, max(0.0, min(1.0, load.percent / 100))
         )
     return Offer(
-        read.model, digest, read.dtype, read.arith, read.num_layers, read.layers, read.generation, loading, read.layout
+        read.model,
+        digest,
+        read.dtype,
+        read.arith,
+        read.num_layers,
+        read.layers,
+        read.generation,
+        loading,
+        read.layout,
+        read.guides,
     )
 
 

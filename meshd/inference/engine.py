@@ -29,6 +29,8 @@ from meshd.links.codec import (
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token
+MAX_GRAMMAR_BYTES: Final = 512 << 10
+MAX_BIASES: Final = 1024
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 _Share = Annotated[float, Meta(ge=0, le=1)]
@@ -58,6 +60,16 @@ class Sampling(Struct, frozen=True, array_like=True):
         return self.presence_penalty != 0.0 or self.frequency_penalty != 0.0 or self.repetition_penalty != 1.0
 
 
+class Constraint(Struct, frozen=True, array_like=True):
+    """Limits on the tokens that the exit draws. ``grammar`` is from `masks.compile_grammar`, or empty. ``bias`` is added to the
+    logits. ``eos_ids`` are allowed only after ``min_tokens``, and where the grammar is complete."""
+
+    grammar: Annotated[bytes, Meta(max_length=MAX_GRAMMAR_BYTES)] = b""
+    bias: Annotated[tuple[tuple[TokenId, _Penalty], ...], Meta(max_length=MAX_BIASES)] = ()
+    min_tokens: Position = 0
+    eos_ids: Annotated[tuple[TokenId, ...], Meta(max_length=1024)] = ()
+
+
 class Choice(Struct, frozen=True, array_like=True):
     """One drawn token: the id for absolute position ``position``, with the greedy id and its logit beside it."""
 
@@ -77,7 +89,8 @@ class Run(Packed, frozen=True):
     ``prompt_len`` fixes the arithmetic: positions below it use block arithmetic, the others row arithmetic.
     ``reserve_tokens`` is how far the session may grow; it is granted with its first run or refused as Busy.
     ``sampling`` is given when the range ends the model: then choices come back instead of rows. The token drawn from row p is
-    the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`.
+    the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`
+    or with a ``constraint``. ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of drawn.
     """
 
     KIND = "run"
@@ -92,6 +105,8 @@ class Run(Packed, frozen=True):
     reserve_tokens: Position = 0
     sampling: Sampling | None = None
     history: tuple[TokenId, ...] = ()
+    constraint: Constraint | None = None
+    targets: tuple[TokenId, ...] = ()
 
     def __post_init__(self) -> None:
         if self.emit > self.n:

@@ -17,16 +17,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import accumulate
+from itertools import accumulate, compress
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from meshd.errors import BadTensor, Busy, EngineFailed, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.copy_store import CopyStore, StateRows
 from meshd.inference.engine import (
     BeginCopy,
     Choice,
+    Constraint,
     EngineHealth,
     EngineInfo,
     Export,
@@ -40,6 +42,7 @@ from meshd.inference.engine import (
     StorePiece,
     Withdraw,
 )
+from meshd.inference.masks import Masks, byte_table
 from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of, usable_tokens
 from meshd.inference.scheduler import Rate
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -184,6 +187,24 @@ def _ranked(greedy: int, rank: int) -> int:
     return FIRST_ID + (greedy - FIRST_ID + rank) % RANKS
 
 
+def _nearest_allowed(drawn: int, allowed: bytearray, constraint: Constraint) -> int:
+    """The best allowed id, ranked from the freely drawn one. Under a grammar, ids that close something rank higher, so that
+    answers end."""
+    bias, closers = dict(constraint.bias), (*b'"]}', *constraint.eos_ids) if constraint.grammar else ()
+
+    def score(token: int) -> float:
+        printable = FIRST_ID <= token < FIRST_ID + RANKS
+        rank = (token - drawn) % RANKS + (0 if printable or token in closers else RANKS)
+        return logprob(rank) / (1.5 if token in closers else 1.0) + bias.get(token, 0.0)
+
+    return max(compress(range(VOCABULARY), allowed), key=score)
+
+
+def _with_token(choice: Choice, token: int) -> Choice:
+    scored = None if choice.logprob is None else logprob((token - choice.argmax) % RANKS)
+    return structs.replace(choice, token=token, logprob=scored)
+
+
 class HashFormat:
     """The `StateFormat` of the rehearsal model: one digest for each layer and position."""
 
@@ -216,6 +237,7 @@ class HashSessions:
         self._per_token_layer = bytes_per_token_layer
         self._states: dict[tuple[SessionId, LayerRange], HashState] = {}
         self._used_bytes = 0
+        self._masks = Masks(VOCABULARY, byte_table)
         self.copies = CopyStore(
             stage.name, HashFormat(), lambda: kv_bytes - self._used_bytes - self.prefixes.used_bytes
         )
@@ -270,11 +292,17 @@ class HashSessions:
         first = run.start + run.n - emit
         if layers.end < stage.num_layers or run.sampling is None:
             return Ran(rows=b"".join(state.log[first:]) if emit else b"")
-        return Ran(
-            choices=tuple(
-                stage.choice(state.log[p], p + 1, run.sampling, run.history) for p in range(first, run.start + run.n)
-            )
-        )
+        choices: list[Choice] = []
+        for position in range(first + 1, run.start + run.n + 1):
+            drawn = [choice.token for choice in choices[len(run.targets) :]]
+            choice = stage.choice(state.log[position - 1], position, run.sampling, (*run.history, *drawn))
+            if len(choices) < len(run.targets):
+                choice = _with_token(choice, run.targets[len(choices)])
+            elif run.constraint is not None:
+                allowed = self._masks.allowed(run.session, run.constraint, run.history, drawn)
+                choice = _with_token(choice, _nearest_allowed(choice.token, allowed, run.constraint))
+            choices.append(choice)
+        return Ran(choices=tuple(choices))
 
     def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
         """The rows ``[start, end)`` sent downstream. Raises NeedRows(have)."""
@@ -325,6 +353,7 @@ class HashSessions:
 
     def drop(self, session: SessionId) -> None:
         """Free all ranges of an ended session and cache the computed part of its prompt."""
+        self._masks.drop(session)
         for key in [key for key in self._states if key[0] == session]:
             self._keep(key)
         for key in [key for key in self._prompts if key[0] == session]:

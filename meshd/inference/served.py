@@ -50,5 +50,6 @@ class ServedModel:
                 layers=self.stage.layers,
                 generation=info.generation,
                 layout=self.layout,
+                guides=True,
             ),
         )

@@ -113,7 +113,9 @@ class ServingService:
             if served.folder is None:
                 self.served.text = HashText()
             else:
-                self.served.text = await TextEngine.start(nursery, served.folder, log=log_worker_line)
+                self.served.text = await TextEngine.start(
+                    nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config
+                )
         except MeshdError as error:
             self._failed(error)
             return not isinstance(error, EngineFailed)

@@ -189,10 +189,7 @@ OF_OTHER_SERVERS: dict[str, Any] = {
     "stop_token_ids": [5],
     "bad_words": ["no"],
     "allowed_token_ids": [1, 2],
-    "structured_outputs": {"choice": ["a", "b"]},
     "logits_processors": ["x"],
-    "guided_json": {"type": "object"},
-    "min_tokens": 4,
     "chat_template": "{{ messages }}",
     "add_generation_prompt": False,
     "continue_final_message": True,
@@ -205,15 +202,20 @@ OF_OTHER_SERVERS: dict[str, Any] = {
 }
 """Each with a value that would change the answer."""
 
-UNSUPPORTED: list[tuple[dict[str, Any], str]] = [
+NOT_ON_CHAIN: list[tuple[dict[str, Any], str]] = [
     ({"tools": [{"type": "function", "function": {"name": "f"}}]}, "tools"),
     ({"n": 2}, "n"),
     ({"response_format": {"type": "json_object"}}, "response_format"),
     ({"logit_bias": {"5": 1}}, "logit_bias"),
+    ({"structured_outputs": {"choice": ["a", "b"]}}, "structured_outputs"),
+    ({"guided_json": {"type": "object"}}, "guided_json"),
+    ({"min_tokens": 4}, "min_tokens"),
+]
+UNSUPPORTED: list[tuple[dict[str, Any], str]] = [
     *(({name: value}, name) for name, value in OF_OTHER_SERVERS.items()),
     ({"chat_template_kwargs": {"tools": [{"type": "function"}]}}, "chat_template_kwargs.tools"),
     ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages[0].content[0]"),
-    ({"messages": [{"role": "tool", "content": "x"}]}, "messages[0]"),
+    ({"messages": [{"role": "function", "content": "x"}]}, "messages[0]"),
 ]
 
 
@@ -235,6 +237,15 @@ def test_so_it_is_wherever_one_asks(path: str, body: dict[str, Any], param: str)
         error = http.post(path, json={"prompt": "hi", **body}).json()["error"]
     assert (error["code"], error["param"]) == ("unsupported_parameter", param)
     assert not rig.chain.requests
+
+
+@pytest.mark.parametrize(("body", "param"), NOT_ON_CHAIN)
+def test_chain_refuses_what_only_the_openai_routes_have(body: dict[str, Any], param: str) -> None:
+    test_so_it_is_wherever_one_asks("/chain", body, param)
+
+
+def test_a_text_completion_has_no_tools() -> None:
+    test_so_it_is_wherever_one_asks("/v1/completions", *NOT_ON_CHAIN[0])
 
 
 def test_what_changes_nothing_is_ignored() -> None:
@@ -267,7 +278,7 @@ def test_what_changes_nothing_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/completions"])
-@pytest.mark.parametrize("value", [0, -1, 10**12, "5", True])
+@pytest.mark.parametrize("value", [0, -2, 10**12, "5", True])
 @pytest.mark.parametrize("name", ["max_tokens", "max_completion_tokens"])
 def test_a48_bad_numbers(path: str, name: str, value: object) -> None:
     with client(Rig(FakeChain(ids("ok")))) as http:

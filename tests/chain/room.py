@@ -70,6 +70,7 @@ class Node:
     loading: Loading | None = None
     capacity_mb: int = 0
     arith: str = "hash"
+    guides: bool = True
     served: ServedModel | None = None
     copies: CopyService | None = None
     roster: FakeRoster | None = None
@@ -175,6 +176,7 @@ class Room:
                         Offer(
                             digest=DIGEST,
                             arith=n.arith,
+                            guides=n.guides,
                             layout=n.served.layout,
                             num_layers=LAYERS,
                             layers=n.layers,

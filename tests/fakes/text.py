@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from meshd.inference.masks import compile_grammar
+from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts
 
 EOS = 256
@@ -19,6 +21,7 @@ class ByteText:
         self.longest = 0  # the longest text that was to be encoded
         self.template = template or TemplateFacts()
         self.opening = opening
+        self.sampling: dict[str, float] = {}
 
     @property
     def eos_ids(self) -> frozenset[int]:
@@ -37,7 +40,13 @@ class ByteText:
             text += f"{role}: {message['content']}\n"
         return list(f"{text}assistant: {self.opening}".encode())
 
-    async def decode(self, ids: Sequence[int]) -> str:
+    async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         return bytes(i for i in ids if i < 256).decode(errors="replace")
+
+    async def piece(self, token: int) -> bytes:
+        return bytes([token])
+
+    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+        return compile_grammar(grammar)
 
     async def aclose(self) -> None: ...

@@ -254,7 +254,7 @@ def test_the_reasoning_efforts_that_a_template_accepts(tmp_path: Path) -> None:
     for number, (template, efforts) in enumerate(
         [(strict, ["none", "high"]), ("{{ messages[0].content }}", []), (None, [])]
     ):
-        assert TextModel(byte_level(tmp_path / str(number), template=template)).find_efforts() == efforts
+        assert TextModel(byte_level(tmp_path / str(number), template=template)).find_facts().efforts == set(efforts)
 
 
 @pytest.mark.parametrize(

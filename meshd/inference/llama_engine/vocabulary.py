@@ -42,6 +42,10 @@ class LibraryTokenizer:
         ids = [token for part in text.split(self._splitter) for token in self._model.tokenize(part)]
         return SimpleNamespace(ids=self._model.begin_ids + ids if add_special_tokens else ids)
 
+    def piece(self, token: int) -> bytes:
+        """The bytes of a token. `tokenizers` has no such call."""
+        return self._model.piece(token)
+
     def decode(self, ids: Sequence[int], *, skip_special_tokens: bool) -> str:
         del skip_special_tokens  # `TextModel` leaves them out itself
         pieces = (self._model.piece(token) for token in ids if 0 <= token < len(self._tokens))

@@ -11,15 +11,16 @@ many wait, ModelRefused from `start`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import trio
 
-from meshd.errors import BadFrame, Busy, CallerError, EngineFailed, MeshdError, ModelRefused
+from meshd.errors import BadFrame, Busy, CallerError, EngineFailed, GrammarFailed, MeshdError, ModelRefused
 from meshd.inference.process import Child
 from meshd.inference.text import messages as wire
+from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts
 from meshd.links.codec import unpack_untrusted
 
@@ -43,13 +44,18 @@ class _Decode:
     """A pending decode and its text or error."""
 
     ids: list[int]
+    markup: bool
     text: str | MeshdError | None = None
 
 
 class TextEngine:
     """`Text` backed by a child process. Make it with `TextEngine.start`."""
 
-    def __init__(self, nursery: trio.Nursery, folder: Path, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, folder: Path, log: Callable[[str], None], *, generation_config: bool
+    ) -> None:
+        self._generation_config = generation_config
+        self._sampling: Mapping[str, int | float] = {}
         self._nursery = nursery
         self._folder = folder
         self._log = log
@@ -63,9 +69,11 @@ class TextEngine:
         self._decodes: list[_Decode] = []  # pending; the next lock holder decodes them all
 
     @classmethod
-    async def start(cls, nursery: trio.Nursery, folder: Path, *, log: Callable[[str], None]) -> TextEngine:
+    async def start(
+        cls, nursery: trio.Nursery, folder: Path, *, log: Callable[[str], None], generation_config: bool = True
+    ) -> TextEngine:
         """Start the worker and wait until it has read the tokenizer. Raises ModelRefused, EngineFailed."""
-        engine = cls(nursery, folder, log)
+        engine = cls(nursery, folder, log, generation_config=generation_config)
         async with engine._lock:
             await engine._spawn()
         return engine
@@ -79,21 +87,31 @@ class TextEngine:
         return self._template
 
     @property
+    def sampling(self) -> Mapping[str, int | float]:
+        return self._sampling if self._generation_config else {}
+
+    @property
     def pid(self) -> int | None:
         """The worker's process, while there is one."""
         return self._child.pid if self._child is not None else None
 
     async def encode(self, text: str, *, special: bool = False) -> list[int]:
-        return await self._ids(wire.Encode(text, special), _CALL_S)
+        return _expect(await self._call(wire.Encode(text, special), _CALL_S), wire.Encoded).ids
 
     async def chat(
         self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None
     ) -> list[int]:
         request = wire.Chat([dict(message) for message in messages], dict(variables or {}))
-        return await self._ids(request, TEMPLATE_S)
+        return _expect(await self._call(request, TEMPLATE_S), wire.Encoded).ids
 
-    async def decode(self, ids: Sequence[int]) -> str:
-        wanted = _Decode(list(ids))
+    async def piece(self, token: int) -> bytes:
+        return _expect(await self._call(wire.ReadPiece(token), _CALL_S), wire.RawBytes).data
+
+    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+        return _expect(await self._call(wire.CompileGrammar(grammar), _CALL_S), wire.RawBytes).data
+
+    async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
+        wanted = _Decode(list(ids), markup)
         if len(self._decodes) >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
         self._decodes.append(wanted)
@@ -120,7 +138,7 @@ class TextEngine:
     async def _decode_all(self) -> None:
         """Decode all pending ids in one call. Tokens from one engine step arrive together."""
         wanted, self._decodes = self._decodes, []
-        request = wire.Decode([each.ids for each in wanted])
+        request = wire.Decode([(each.ids, each.markup) for each in wanted])
         texts: Sequence[str | wire.TextError | MeshdError]
         try:
             texts = _expect(await self._locked_call(request, wire.pack(request), _CALL_S), wire.Decoded).texts
@@ -131,7 +149,7 @@ class TextEngine:
         for each, text in zip(wanted, texts, strict=True):
             each.text = text if isinstance(text, str | MeshdError) else EngineFailed(text.message)
 
-    async def _ids(self, request: wire.TextRequest, limit_s: float) -> list[int]:
+    async def _call(self, request: wire.TextRequest, limit_s: float) -> wire.TextAnswer:
         try:
             data = wire.pack(request)
         except (ValueError, TypeError, OverflowError, RecursionError) as error:
@@ -139,7 +157,7 @@ class TextEngine:
         if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
             raise Busy("too many texts wait for the tokenizer")
         async with self._lock:
-            return _expect(await self._locked_call(request, data, limit_s), wire.Encoded).ids
+            return await self._locked_call(request, data, limit_s)
 
     async def _locked_call(self, request: wire.TextRequest, data: bytes, limit_s: float) -> wire.TextAnswer:
         limit_s += len(data) / _BYTES_PER_S
@@ -147,7 +165,7 @@ class TextEngine:
             try:
                 answer = await self._answered(data, limit_s)
             except _Slow:
-                raise _too_slow(type(request).__name__.lower(), limit_s) from None
+                raise _too_slow(request, limit_s) from None
         return answer
 
     async def _answered(self, data: bytes, limit_s: float) -> wire.TextAnswer:
@@ -177,7 +195,7 @@ class TextEngine:
                 raise EngineFailed(f"the text worker did not start: {end}") from None
             else:
                 if isinstance(found, wire.TokenizerFacts):
-                    self._eos_ids, self._template = found.eos_ids, replace(self._template, efforts=found.efforts)
+                    self._eos_ids, self._template = found.eos_ids, found.template
 
     async def _spawn_one(self) -> None:
         try:
@@ -195,7 +213,7 @@ class TextEngine:
             raise ModelRefused(hello.message)
         facts = _expect(hello, wire.TokenizerFacts)
         self._eos_ids |= facts.eos_ids
-        self._template = TemplateFacts(facts.variables, thinks=facts.thinks)
+        self._template, self._sampling = facts.template, facts.sampling
 
     async def _exchange(self, data: bytes, limit_s: float) -> wire.TextAnswer:
         """Make one call. Raises _Slow (and kills the child) or EOFError with its exit reason."""
@@ -227,13 +245,16 @@ class TextEngine:
         return taken
 
 
-def _too_slow(op: str, limit_s: float) -> MeshdError:
-    """Return the timeout error: a caller error for a template run on the caller's messages, else an engine error."""
-    if op == "chat":
+def _too_slow(request: wire.TextRequest, limit_s: float) -> MeshdError:
+    """Return the timeout error: a caller error for the caller's messages or grammar, else an engine error."""
+    if isinstance(request, wire.CompileGrammar):
+        param = request.grammar.parts[-1].param
+        return GrammarFailed(f"{param} was not compiled in {limit_s:.1f} s", param=param)
+    if isinstance(request, wire.Chat):
         return CallerError(
             f"the model's chat template did not finish these messages in {limit_s:.1f} s", param="messages"
         )
-    return EngineFailed(f"the text worker did not {op} in {limit_s:.1f} s")
+    return EngineFailed(f"the text worker did not {type(request).__name__.lower()} in {limit_s:.1f} s")
 
 
 def _expect(answer: wire.TextAnswer, shape: type[_T]) -> _T:
@@ -242,8 +263,7 @@ def _expect(answer: wire.TextAnswer, shape: type[_T]) -> _T:
         return answer
     if not isinstance(answer, wire.TextError):
         raise EngineFailed(f"the text worker answered with {type(answer).__name__}")
-    raise (
-        CallerError(answer.message, param=answer.param)
-        if answer.code == CallerError.code
-        else EngineFailed(answer.message)
-    )
+    for error in (CallerError, GrammarFailed):
+        if answer.code == error.code:
+            raise error(answer.message, param=answer.param)
+    raise EngineFailed(answer.message)

@@ -54,7 +54,7 @@ class StopStrings:
             _, at, self.hit = min(found)
             self._held = ""
             return held[:at]
-        keep = max(_overlap(held, stop) for stop in self._stops)
+        keep = max(overlap(held, stop) for stop in self._stops)
         cut = len(held) - keep
         self._held = held[cut:]
         return held[:cut]
@@ -65,7 +65,7 @@ class StopStrings:
         return held
 
 
-def _overlap(text: str, stop: str) -> int:
+def overlap(text: str, stop: str) -> int:
     """Return the length of the longest suffix of ``text`` that is a proper prefix of ``stop``."""
     for length in range(min(len(text), len(stop) - 1), 0, -1):
         if text.endswith(stop[:length]):
@@ -146,7 +146,8 @@ class Reasoning:
     edges is dropped.
     """
 
-    def __init__(self, *, opened: bool) -> None:
+    def __init__(self, *, opened: bool, tags: tuple[str, str] = (THINK, THINK_END)) -> None:
+        self._begin, self._end = tags
         self._at: Literal["start", "block", "gap", "text"] = "block" if opened else "start"
         self._held = ""
         self._shown = False  # part of the block was returned
@@ -157,10 +158,10 @@ class Reasoning:
         thought = rest = ""
         if self._at == "start":
             begin = self._held.lstrip()
-            if len(begin) < len(THINK) and THINK.startswith(begin):
+            if len(begin) < len(self._begin) and self._begin.startswith(begin):
                 return "", ""
-            self._at = "block" if begin.startswith(THINK) else "text"
-            self._held = begin[len(THINK) :] if self._at == "block" else self._held
+            self._at = "block" if begin.startswith(self._begin) else "text"
+            self._held = begin[len(self._begin) :] if self._at == "block" else self._held
         if self._at == "block":
             thought = self._thought()
         if self._at == "gap":
@@ -177,11 +178,11 @@ class Reasoning:
 
     def _thought(self) -> str:
         held = self._held if self._shown else self._held.lstrip()
-        thought, end, rest = held.partition(THINK_END)
+        thought, end, rest = held.partition(self._end)
         if end:
             self._at, self._held = "gap", rest
             return thought.rstrip()
-        safe = held[: len(held) - _overlap(held, THINK_END)].rstrip()
+        safe = held[: len(held) - overlap(held, self._end)].rstrip()
         self._held = held[len(safe) :]
         self._shown = self._shown or bool(safe)
         return safe

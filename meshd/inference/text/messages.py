@@ -10,6 +10,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.text import TemplateFacts
 from meshd.links import codec
 
 LENGTH: Final = struct.Struct(">I")
@@ -35,13 +37,31 @@ class Chat(_Tagged):
 
 
 class Decode(_Tagged):
-    """`Text.decode` for several lists of ids. The answer is `Decoded`."""
+    """`Text.decode` for several lists of ids, each with its ``markup``. The answer is `Decoded`."""
 
-    lists: list[list[int]]
+    lists: list[tuple[list[int], bool]]
+
+
+class ReadPiece(_Tagged):
+    """`Text.piece`. The answer is `RawBytes`."""
+
+    token: int
+
+
+class CompileGrammar(_Tagged):
+    """`Text.grammar`. The answer is `RawBytes`."""
+
+    grammar: AnswerGrammar
+
+
+class RawBytes(_Tagged):
+    """A token's bytes, or a compiled grammar."""
+
+    data: bytes
 
 
 class Inspect(_Tagged):
-    """Runs the chat template to find its end tokens and reasoning efforts. The answer is `TokenizerFacts`."""
+    """Runs the chat template to find its end tokens, reasoning efforts and tool format. The answer is `TokenizerFacts`."""
 
 
 class TextError(_Tagged):
@@ -68,13 +88,12 @@ class TokenizerFacts(_Tagged):
     """What is known of the tokenizer and its template. A worker also sends this unasked when it has started."""
 
     eos_ids: frozenset[int]
-    variables: frozenset[str]
-    thinks: bool
-    efforts: frozenset[str] = frozenset()
+    template: TemplateFacts
+    sampling: dict[str, int | float]
 
 
-TextRequest = Encode | Chat | Decode | Inspect
-TextAnswer = Encoded | Decoded | TokenizerFacts | TextError
+TextRequest = Encode | Chat | Decode | ReadPiece | CompileGrammar | Inspect
+TextAnswer = Encoded | Decoded | RawBytes | TokenizerFacts | TextError
 
 
 def pack(message: TextRequest | TextAnswer) -> bytes:

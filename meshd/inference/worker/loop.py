@@ -18,6 +18,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol, cast
 
 import numpy as np
@@ -42,11 +43,12 @@ from meshd.inference.engine import (
     Run,
     most_rows,
 )
+from meshd.inference.masks import Masks, TokenTable
 from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import copies, messages, pages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
-from meshd.inference.worker.sampling import draw
+from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
 from meshd.inference.worker.stage import Array, Item, Stage, ids_untrusted, residual_untrusted, row_bytes
 from meshd.links.interface import Message
@@ -123,6 +125,7 @@ class Loop:
                 max_queue=config.max_queue,
             )
         )
+        self._masks = Masks(stage.vocab_size, lambda: _token_table(Path(config.folder), stage.vocab_size))
         self._window = BatchWindow()
         self._most_bytes = 0  # peak session memory since the last trim
         self._runs: dict[int, _Running] = {}
@@ -310,6 +313,7 @@ class Loop:
             self._fail(stream, NeedRows(0))
         self._void_ahead()
         self._sessions.drop(session)
+        self._masks.drop(session)
         self._answers.reply(call.stream)
 
     def _boundary(self, call: WorkerCall) -> None:
@@ -466,7 +470,10 @@ class Loop:
     def _put_out(self, running: _Running, output: Array, end: int) -> None:
         """``output`` are the rows before position ``end``."""
         run = running.run
-        if run.sampling is not None:
+        if run.constraint is not None:
+            for position, row in enumerate(output, end - len(output) + 1):
+                running.choices.append(draw_guided(row, position, run, running.choices, self._masks))
+        elif run.sampling is not None:
             history = (*run.history, *(choice.token for choice in running.choices))
             running.choices += draw(output, end - len(output) + 1, run.sampling, history)
         else:
@@ -514,6 +521,12 @@ class Loop:
         ask = messages.LmHead.read_untrusted(message)
         _check_rows(ask.n, most_rows(self._stage.vocab_size))
         return self._stage.lm_head(residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype))
+
+
+def _token_table(folder: Path, vocab_size: int) -> TokenTable:
+    from meshd.inference.text.worker.tokenizer import TextModel  # noqa: PLC0415  # only an exit with a grammar needs it
+
+    return TextModel(folder).table(vocab_size)
 
 
 def _check_rows(n: int, most: int) -> None:

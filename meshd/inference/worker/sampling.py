@@ -8,8 +8,8 @@ logits, and the largest wins (Gumbel-max: exactly a draw from the softmax). So a
 logits differ in the last bits almost always does too, which a draw by cumulative probability would not give. Every engine that
 computes logits draws with this module, so the engines of one room draw alike.
 
-Order: penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution, before all that. Ties
-go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
+Order: bias and mask, penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution,
+before all that. Ties go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+from msgspec import structs
 
-from meshd.errors import EngineFailed
-from meshd.inference.engine import Choice, Sampling
+from meshd.errors import BadTensor, EngineFailed, GrammarFailed
+from meshd.inference.engine import Choice, Constraint, Run, Sampling
+from meshd.inference.masks import Masks
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
@@ -50,6 +52,29 @@ def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int
         logprob, top = _logprobs(row, token, sampling.logprobs)
         choices.append(Choice(at, token, argmax, float(row[argmax]), logprob, top))
     return choices
+
+
+def draw_guided(row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks) -> Choice:
+    """The choice for one row of a run with a constraint. ``earlier`` are the choices of its rows before."""
+    sampling, constraint = run.sampling or Sampling(), run.constraint or Constraint()
+    (free,) = draw(row[None], position, Sampling())
+    if len(earlier) < len(run.targets):
+        token = run.targets[len(earlier)]
+        if token >= len(row):
+            raise BadTensor(f"a token id outside 0..{len(row) - 1}")
+    else:
+        drawn = [choice.token for choice in earlier[len(run.targets) :]]
+        allowed = np.frombuffer(masks.allowed(run.session, constraint, run.history, drawn), np.uint8) != 0
+        scores = np.where(allowed, row, np.float32(-np.inf))
+        for biased, bias in constraint.bias:
+            scores[biased : biased + 1] += bias
+        token = int(scores.argmax())
+        if scores[token] == -np.inf:
+            raise GrammarFailed("the model rules out every token that continues the answer")
+        if not _is_greedy(sampling):
+            token = _draw_one(scores, position, sampling, Counter((*run.history, *drawn)))
+    logprob, top = _logprobs(row, token, sampling.logprobs)
+    return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
 
 
 def _is_greedy(sampling: Sampling) -> bool:
@@ -116,7 +141,7 @@ def _largest(scores: Array, count: int) -> Array:
     """The ``count`` largest, largest first, the lowest id first among equals. `partition` alone leaves ties to chance."""
     if count < len(scores):
         least = np.partition(scores, len(scores) - count)[len(scores) - count]
-        ids = np.flatnonzero(scores >= least)
+        ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)  # a mask leaves few to sort
     else:
         ids = np.arange(len(scores))
     return ids[np.argsort(-scores[ids], kind="stable")][:count]

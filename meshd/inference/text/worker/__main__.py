@@ -37,8 +37,7 @@ def main(arguments: list[str]) -> int:
     except MeshdError as error:
         sock.sendall(messages.pack(_refusal(error)))
         return 1
-    facts = model.template_facts
-    hello = messages.TokenizerFacts(model.eos_ids, facts.variables, facts.thinks)
+    hello = messages.TokenizerFacts(model.eos_ids, model.template_facts, model.sampling)
     sock.sendall(messages.pack(hello))  # without running the template, which may never end
     with contextlib.suppress(OSError):
         while len(prefix := stream.read(messages.LENGTH.size)) == messages.LENGTH.size:
@@ -58,17 +57,18 @@ def _answer(model: Model, request: messages.TextRequest) -> messages.TextAnswer:
         case messages.Chat():
             return messages.Encoded(model.chat(request.messages, request.variables))
         case messages.Decode():
-            return messages.Decoded([_decoded(model, ids) for ids in request.lists])
+            return messages.Decoded([_decoded(model, ids, markup) for ids, markup in request.lists])
+        case messages.ReadPiece():
+            return messages.RawBytes(model.piece(request.token))
+        case messages.CompileGrammar():
+            return messages.RawBytes(model.grammar(request.grammar))
         case messages.Inspect():
-            facts = model.template_facts
-            return messages.TokenizerFacts(
-                model.find_turn_end(), facts.variables, facts.thinks, frozenset(model.find_efforts())
-            )
+            return messages.TokenizerFacts(model.find_turn_end(), model.find_facts(), model.sampling)
 
 
-def _decoded(model: Model, ids: list[int]) -> str | messages.TextError:
+def _decoded(model: Model, ids: list[int], markup: bool) -> str | messages.TextError:
     try:
-        return model.decode(ids)
+        return model.decode(ids, markup=markup)
     except Exception as error:  # noqa: BLE001  # the other lists of the call still get their text
         return messages.TextError(EngineFailed.code, f"decode: {type(error).__name__}: {error}")
 

@@ -2,7 +2,7 @@
 
 Owns rendering only; `tokenizer.py` makes the tokens. The daemon enforces the time limit, because an untrusted template cannot be
 stopped from inside. Templates see ``messages``, ``add_generation_prompt``, the special tokens by name, the request's own
-variables, ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls; ``tools`` and ``documents`` are none.
+variables, ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls; ``tools`` is none unless given.
 
 A template may not know the role ``developer``, want one system message at most, or none at all. `_forms` lists the same
 conversation in these forms, and the first one that the template accepts is taken. Some templates, mostly of vision models, read a
@@ -27,8 +27,8 @@ from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from meshd.errors import CallerError
-from meshd.inference.text.detokenize import THINK, THINK_END
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat, format_of
 
 MAX_CHARS = 16 << 20
 ROLES = ("system", "developer", "user", "assistant", "tool")
@@ -67,14 +67,17 @@ class ChatTemplate:
         except jinja2.TemplateError as error:
             raise CallerError(f"the model's chat template is damaged: {error}", param="messages") from error
         own = {"messages", "add_generation_prompt", *self._fixed}
-        thinks = THINK in source or THINK_END in source
-        self.facts = TemplateFacts(frozenset(variables - own), thinks=thinks)
+        tags = next((pair for pair in THINK_TAGS if any(tag in source for tag in pair)), None)
+        self.facts = TemplateFacts(
+            frozenset(variables - own), thinks=tags is not None, think_tags=tags or THINK_TAGS[0]
+        )
 
     def render(
         self, messages: Messages, variables: Mapping[str, Any] | None = None, *, add_generation_prompt: bool = True
     ) -> str:
         """The text of the conversation. Raises CallerError."""
         seen = {**(variables or {}), **self._fixed, "add_generation_prompt": add_generation_prompt}
+        seen["tools"] = (variables or {}).get("tools")
         refusal: CallerError | None = None
         for form in _forms(messages, knows_developer=self._knows_developer):
             try:
@@ -113,6 +116,22 @@ class ChatTemplate:
                 self.render([{"role": "user", "content": "question"}], {"reasoning_effort": effort})
                 found.append(effort)
         return found
+
+    def tool_format(self) -> ToolFormat | None:
+        """The format of its calls; None if that is unknown, or if the template drops tools or their results."""
+        schema = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
+        tool = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": schema}}
+        call = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
+        talk: Messages = [
+            {"role": "user", "content": "question"},
+            {"role": "assistant", "content": "", "tool_calls": [call]},
+            {"role": "tool", "content": f"{_WORD}2", "tool_call_id": call["id"], "name": _WORD},
+        ]
+        try:
+            text = self.render(talk, {"tools": [tool]})
+        except CallerError:
+            return None
+        return format_of(text, _WORD) if f"{_WORD}1" in text and f"{_WORD}2" in text else None
 
     def _render(self, variables: Mapping[str, Any], messages: Messages, in_parts: frozenset[str]) -> str:
         given = [_as_parts(message) if message["role"] in in_parts else message for message in messages]

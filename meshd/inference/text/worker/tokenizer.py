@@ -9,15 +9,17 @@ before anything else, so it splits at ours, reads the two halves as ordinary tex
 else is encoded as one string, so for text without control tokens the ids are exactly those of
 ``apply_chat_template(tokenize=True)``.
 
-Only this worker sees `tokenizers`. Errors: CallerError (messages), ModelRefused (files that cannot be used).
+An engine worker loads it for its first grammar. Errors: CallerError (messages), ModelRefused (files that cannot be used).
 """
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +28,11 @@ from tokenizers import Tokenizer as Fast
 
 from meshd.errors import CallerError, ModelRefused
 from meshd.inference.engines import ENGINES
-from meshd.inference.text.detokenize import THINK, THINK_END
+from meshd.inference.masks import TokenTable, compile_grammar
+from meshd.inference.text.detokenize import REPLACEMENT, THINK, THINK_END
+from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import CALL_ENDS, MARKUP
 from meshd.inference.text.worker.template import ChatTemplate, plain_messages
 from meshd.models.gguf.tokenizer import LIBRARY_KEY
 from meshd.models.manifest import read_manifest, tokenizer_sha256
@@ -36,6 +41,11 @@ from meshd.models.tokenizer_json import TOKENIZER_FILE, library_vocabulary, toke
 _NAMED = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _CONTROL_SHAPE = re.compile(r"<\|.*\|>", re.DOTALL)  # what chat markup looks like, even if not declared special
 _MAX_JSON_BYTES = 256 << 20
+_SAMPLING = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+_BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
+# Byte-level BPE spells printable bytes as themselves, and the others as the characters from U+0100 on.
+_UNPRINTABLE = (*range(33), *range(127, 161), 173)
+_BYTE_LEVEL = {256 + at: byte for at, byte in enumerate(_UNPRINTABLE)}
 
 
 class TextModel:
@@ -52,6 +62,9 @@ class TextModel:
             self._fast = _load(folder)
             _declare(self._fast, config, [*self._special.values(), self._splitter])
         self._template, self._template_fault = _template(folder, config, self._special)
+        several = isinstance(config.get("chat_template"), list)
+        self._tool_template = _template(folder, config, self._special, "tool_use")[0] if several else None
+        self.sampling = _sampling(folder)
         self._add_bos: bool | None = config.get("add_bos_token")
         self._bos = self._id(self._special.get("bos_token"))
         self.eos_ids = self._declared_end_ids(folder)
@@ -60,6 +73,9 @@ class TextModel:
         # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
         added = self._fast.get_added_tokens_decoder().items()
         self._silent = {i for i, token in added if token.special and token.content not in (THINK, THINK_END)}
+        self._no_markup = self._silent - {i for i, token in added if token.content in MARKUP}
+        self._call_end_ids = frozenset(i for i, token in added if token.content in CALL_ENDS)
+        self._of_library = LIBRARY_KEY in config
 
     def encode(self, text: str, *, special: bool = False) -> list[int]:
         """Ids of raw text, with the begin token where the tokenizer adds one."""
@@ -81,12 +97,45 @@ class TextModel:
         if self._template is None:
             raise CallerError(self._template_fault, param="messages")
         prepared = [self._masked_all(message) for message in plain_messages(messages)]
-        text = self._template.render(prepared, self._masked_all(variables or {}))
+        with_tools = "tools" in (variables or {}) or any("tool_calls" in message for message in messages)
+        template = self._tool_template if self._tool_template and with_tools else self._template
+        text = template.render(prepared, self._masked_all(variables or {}))
         return self._ids(text, add_special_tokens=False)
 
-    def decode(self, ids: Sequence[int]) -> str:
-        """Text of ids, control tokens left out."""
-        return str(self._fast.decode([i for i in ids if i not in self._silent], skip_special_tokens=False))
+    def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
+        """`Text.decode`."""
+        silent = self._no_markup if markup else self._silent
+        return str(self._fast.decode([i for i in ids if i not in silent], skip_special_tokens=False))
+
+    def piece(self, token: int) -> bytes:
+        """The bytes that a token adds to a text with markup."""
+        # Some decoders strip the space of the first token.
+        text = self.decode([*self._anchor, token], markup=True).removeprefix(self._anchor_text)
+        if REPLACEMENT not in text:
+            return text.encode()
+        if self._of_library:
+            return bytes(self._fast.piece(token))
+        spelled: str = self._fast.id_to_token(token)
+        if byte := _BYTE_TOKEN.fullmatch(spelled):
+            return bytes.fromhex(byte[1])
+        return text.encode() if REPLACEMENT in spelled else spelled.translate(_BYTE_LEVEL).encode("latin-1", "replace")
+
+    @functools.cached_property
+    def _anchor(self) -> list[int]:
+        return self._ids("a", add_special_tokens=False)[-1:]
+
+    @functools.cached_property
+    def _anchor_text(self) -> str:
+        return self.decode(self._anchor)
+
+    def table(self, vocab_size: int) -> TokenTable:
+        """The vocabulary for masks over ``vocab_size`` logits."""
+        pieces = [self.piece(token) for token in range(vocab_size)]
+        return TokenTable(pieces, functools.partial(self._ids, add_special_tokens=False))
+
+    def grammar(self, grammar: AnswerGrammar) -> bytes:
+        """`Text.grammar`."""
+        return compile_grammar(grammar)
 
     def _ids(self, text: str, *, add_special_tokens: bool) -> list[int]:
         ids = self._fast.encode(text, add_special_tokens=add_special_tokens).ids
@@ -131,9 +180,12 @@ class TextModel:
             self._control = self._control_pattern()
         return self.eos_ids
 
-    def find_efforts(self) -> list[str]:
-        """The values of ``reasoning_effort`` that the template accepts. Runs the template."""
-        return [] if self._template is None else self._template.efforts()
+    def find_facts(self) -> TemplateFacts:
+        """The template's capabilities, now with its reasoning efforts and tool format. Runs the template."""
+        if self._template is None:
+            return self.template_facts
+        efforts, tools = frozenset(self._template.efforts()), (self._tool_template or self._template).tool_format()
+        return replace(self.template_facts, efforts=efforts, tools=tools, call_end_ids=self._call_end_ids)
 
     def _turn_end(self) -> int | None:
         if self._template is None:
@@ -160,6 +212,13 @@ def config_end_ids(folder: Path) -> list[int]:
         *_ids_of(_mapping(config.get("text_config")).get("eos_token_id")),
         *_ids_of(_json(folder / "generation_config.json").get("eos_token_id")),
     ]
+
+
+def _sampling(folder: Path) -> dict[str, int | float]:
+    config = _json(folder / "generation_config.json")
+    return {
+        name: config[name] for name in _SAMPLING if type(config.get(name)) in (int, float) and abs(config[name]) < 1e9
+    }
 
 
 def _shared(special: Mapping[str, str]) -> bool:
@@ -209,11 +268,13 @@ def _named(config: Mapping[str, Any]) -> dict[str, str]:
     return named
 
 
-def _template(folder: Path, config: Mapping[str, Any], special: Mapping[str, str]) -> tuple[ChatTemplate | None, str]:
+def _template(
+    folder: Path, config: Mapping[str, Any], special: Mapping[str, str], name: str = "default"
+) -> tuple[ChatTemplate | None, str]:
     """The template, or why there is none."""
     source = config.get("chat_template")
     if isinstance(source, list):
-        source = {entry.get("name"): entry.get("template") for entry in source}.get("default")
+        source = {entry.get("name"): entry.get("template") for entry in source}.get(name)
     beside = folder / "chat_template.jinja"
     if beside.is_file():
         source = beside.read_text("utf-8")
@@ -259,6 +320,7 @@ class IdsOnly:
     def __init__(self, folder: Path, fault: str) -> None:
         self.eos_ids = frozenset(config_end_ids(folder))
         self.template_facts = TemplateFacts()
+        self.sampling = _sampling(folder)
         self._fault = fault
 
     def encode(self, text: str, *, special: bool = False) -> list[int]:
@@ -269,15 +331,22 @@ class IdsOnly:
         del messages, variables
         raise self._no_text("messages")
 
-    def decode(self, ids: Sequence[int]) -> str:
-        del ids
+    def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
+        del ids, markup
         return ""
+
+    def piece(self, token: int) -> bytes:
+        del token
+        return b""
+
+    def grammar(self, grammar: AnswerGrammar) -> bytes:
+        raise self._no_text(grammar.parts[0].param)
 
     def find_turn_end(self) -> frozenset[int]:
         return self.eos_ids
 
-    def find_efforts(self) -> list[str]:
-        return []
+    def find_facts(self) -> TemplateFacts:
+        return self.template_facts
 
     def _no_text(self, param: str) -> CallerError:
         return CallerError(

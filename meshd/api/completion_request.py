@@ -1,0 +1,174 @@
+"""Requests for chat and text completions, validated and tokenized before any hop is contacted.
+
+`parameters` has already normalised the parameter names. Pure except for tokenizer calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from msgspec import structs
+
+from meshd.api.body import EntryModel, chat_prompt, read_sampling, read_stops, refuse_hopeless, room_for, with_room
+from meshd.api.fields import Fields, checked_text, shown, token_ids
+from meshd.api.node import ApiNode
+from meshd.api.parameters import MAX_TOKENS, refuse, with_model_defaults
+from meshd.api.structured import read_bias, read_structure
+from meshd.api.tools import read_tools
+from meshd.chain.request import GenerationRequest
+from meshd.errors import CallerError
+from meshd.inference.engine import MAX_TOP, Constraint
+from meshd.inference.text.detokenize import THINK, Reasoning
+from meshd.inference.text.grammar import answer_grammar
+from meshd.inference.text.text import Text
+from meshd.inference.text.tool_formats import HARMONY, HERMES
+from meshd.inference.text.tool_parser import MessageParser
+
+COMPLETION_TOKENS: Final = 16
+MAX_N: Final = 128
+MAX_ANSWERS: Final = 1024  # prompts times n
+_TAIL_TOKENS: Final = 24  # enough for a reasoning tag and line breaks, in single bytes too
+_SPARE_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
+
+
+@dataclass(frozen=True, slots=True)
+class CompletionRequest:
+    """One generation for each choice, ``n`` for each prompt, and the options of the response."""
+
+    generations: tuple[GenerationRequest, ...]
+    n: int
+    stops: tuple[str, ...]
+    stream: bool
+    include_usage: bool
+    cut_to: int | None  # what the context leaves of ``max_tokens``, if that is less
+    markup: bool  # see `Text.decode`
+    parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
+    echo: bool = False
+    prompt_only: bool = False  # ``max_tokens`` is 0
+
+
+async def read_chat(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
+    """``POST /v1/chat/completions``."""
+    refuse(fields, "echo")
+    logprobs = fields.flag("logprobs")
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
+    if alternatives and not logprobs:
+        raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
+    max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
+    use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
+    prompt = await chat_prompt(fields, owner)
+    form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
+    if use.forced or structure:
+        content = None if use.forced else structure
+        grammar = await owner.text.grammar(
+            answer_grammar(form, use.grammars(), content, parallel=use.parallel, think=think)
+        )
+    ends = owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset())
+    wish = _Wish("messages", [prompt], max_tokens, alternatives if logprobs else None, grammar, ends)
+
+    def parser() -> MessageParser:
+        opened = think is not None and not think[0]
+        reasoning = Reasoning(opened=opened, tags=template.think_tags) if template.thinks else None
+        return MessageParser(form, use.schemas, reasoning, parallel=use.parallel, structured=bool(grammar))
+
+    markup = bool(grammar or use.tools) or form == HARMONY or template.think_tags[0] != THINK
+    return replace(_wanted(fields, owner, node, tenant, wish), parser=parser, markup=markup)
+
+
+async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
+    """The reasoning tags that the answer may still write, as `answer_grammar` takes them."""
+    if not text.template.thinks:
+        return None
+    begin, end = text.template.think_tags
+    tail = (await text.decode(prompt[-_TAIL_TOKENS:], markup=True)).rstrip()
+    return None if tail.endswith(end) else ("" if tail.endswith(begin) else begin, end)
+
+
+async def read_completion(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str) -> CompletionRequest:
+    """``POST /v1/completions``."""
+    refuse(fields, "tools", "tool_choice")
+    echo, structure = fields.flag("echo"), read_structure(fields)
+    alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
+    max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
+    prompts = [await _encoded(prompt, owner) for prompt in _prompts(fields.get("prompt"))]
+    grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""
+    most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
+    wish = _Wish("prompt", prompts, most, alternatives, grammar, owner.text.eos_ids)
+    return replace(_wanted(fields, owner, node, tenant, wish), echo=echo, prompt_only=max_tokens == 0)
+
+
+def _prompts(value: object) -> list[object]:
+    """A string, a list of ids, or a list of these."""
+    several = value if isinstance(value, list) and any(isinstance(item, str | list) for item in value) else [value]
+    if len(several) > MAX_ANSWERS:
+        raise CallerError(f"prompt may list at most {MAX_ANSWERS} prompts", param="prompt")
+    return several
+
+
+async def _encoded(prompt: object, owner: EntryModel) -> Sequence[int]:
+    if isinstance(prompt, list):
+        return token_ids(prompt, "prompt", owner.spec.vocab_size)
+    if not isinstance(prompt, str):
+        raise CallerError(f"prompt must be a string or a list of token ids, not {shown(prompt)}", param="prompt")
+    await refuse_hopeless(checked_text(prompt, "prompt"), owner, "prompt")
+    return await owner.text.encode(prompt)
+
+
+def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
+    """The first of the two names that is given; both are checked. -1 is as many as fit."""
+    given = [
+        MAX_TOKENS if fields.get(name) == -1 else fields.integer(name, 0, least, MAX_TOKENS)
+        for name in names
+        if fields.given(name)
+    ]
+    return given[0] if given else None
+
+
+@dataclass(frozen=True, slots=True)
+class _Wish:
+    """What the two kinds of completion spell differently. ``param`` is where the prompts came from."""
+
+    param: str
+    prompts: Sequence[Sequence[int]]
+    max_tokens: int | None
+    logprobs: int | None
+    grammar: bytes
+    eos_ids: frozenset[int]
+
+
+def _wanted(fields: Fields, owner: EntryModel, node: ApiNode, tenant: str, wish: _Wish) -> CompletionRequest:
+    fields = with_model_defaults(fields, owner.text.sampling)
+    sampling = read_sampling(fields, node, temperature=1.0, logprobs=wish.logprobs)
+    n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(wish.prompts)))
+    ends = frozenset() if fields.flag("ignore_eos") else wish.eos_ids
+    if wish.grammar:
+        ends = wish.eos_ids or _SPARE_END
+    bias = read_bias(fields, owner.spec.vocab_size)
+    min_tokens = fields.integer("min_tokens", 0, 0, wish.max_tokens or MAX_TOKENS)
+    constrained = wish.grammar or bias or min_tokens
+    generations = tuple(
+        GenerationRequest(
+            prompt=prompt,
+            max_tokens=with_room(wish.max_tokens, room_for(prompt, owner.spec, wish.param)),
+            sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
+            eos_ids=ends,
+            sticky=node.sticky,
+            tenant=tenant,
+            constraint=Constraint(wish.grammar, bias, min_tokens, tuple(sorted(ends))) if constrained else None,
+            score_prompt=fields.flag("echo") and wish.logprobs is not None,
+        )
+        for prompt in map(tuple, wish.prompts)
+        for choice in range(n)
+    )
+    least = min(generation.max_tokens for generation in generations)
+    return CompletionRequest(
+        generations,
+        n,
+        stops=read_stops(fields),
+        stream=fields.flag("stream"),
+        include_usage=fields.object("stream_options").flag("include_usage"),
+        cut_to=least if least < (wish.max_tokens or 0) else None,
+        markup=bool(wish.grammar),
+    )

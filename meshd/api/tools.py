@@ -1,0 +1,120 @@
+"""The tools of a chat request: ``tools``, ``tool_choice``, ``parallel_tool_calls``, and calls in earlier turns. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.api.fields import Fields, checked_text, read_json, shown
+from meshd.errors import CallerError, UnsupportedParameter
+from meshd.inference.text.grammar import Subgrammar
+from meshd.inference.text.tool_parser import TOOL_NAME
+from meshd.links.codec import pack
+
+MAX_TOOLS: Final = 512
+_PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
+
+
+@dataclass(frozen=True, slots=True)
+class ToolUse:
+    """The ``tools`` that the model sees, as templates read them. An answer must call one of ``forced``, if there are any."""
+
+    tools: tuple[Mapping[str, Any], ...] = ()
+    forced: tuple[str, ...] = ()
+    parallel: bool = True
+
+    @property
+    def schemas(self) -> dict[str, Mapping[str, Any]]:
+        """The schema of each tool's arguments."""
+        return {tool["function"]["name"]: tool["function"]["parameters"] for tool in self.tools}
+
+    def grammars(self) -> dict[str, Subgrammar]:
+        """The arguments of each tool that may be called."""
+        return {
+            name: Subgrammar("json", json.dumps(_closed(schema)), f"tools[{at}].function.parameters")
+            for at, (name, schema) in enumerate(self.schemas.items())
+            if not self.forced or name in self.forced
+        }
+
+
+def _closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Rule out invented arguments, which JSON Schema allows by default and functions do not."""
+    plain = schema.keys() <= _PLAIN_OBJECT and all(name in schema["properties"] for name in schema.get("required", ()))
+    return {**schema, "additionalProperties": False} if plain else schema
+
+
+def read_tools(fields: Fields) -> ToolUse:
+    """Validate a request's tools. Raises CallerError."""
+    tools = tuple(map(_tool, fields.objects("tools", MAX_TOOLS))) if fields.get("tools") else ()
+    names = tuple(tool["function"]["name"] for tool in tools)
+    if len(set(names)) < len(names):
+        raise CallerError("tools: two of them have the same name", param="tools")
+    if isinstance(fields.get("tool_choice"), dict):
+        name = _name(_function(fields.object("tool_choice")))
+        if name not in names:
+            raise CallerError(f"tool_choice names {shown(name)}, which is not in tools", param="tool_choice")
+        return ToolUse(tools, (name,), parallel=False)
+    choice = fields.choice("tool_choice", ("none", "auto", "required"))
+    if choice == "required" and not tools:
+        raise CallerError("tool_choice is required, but there are no tools", param="tool_choice")
+    if choice == "none" or not tools:
+        return ToolUse()
+    return ToolUse(tools, names if choice == "required" else (), fields.flag("parallel_tool_calls", True))
+
+
+def _tool(tool: Fields) -> Mapping[str, Any]:
+    function = _function(tool)
+    name, parameters = _name(function), function.object("parameters")
+    parameters.choice("type", ("object",))
+    parameters.object("properties")
+    given = {key: value for key, value in (function.get("parameters") or {}).items() if value is not None}
+    schema = {"type": "object", "properties": {}, **given}
+    if "required" in given:
+        schema["required"] = list(parameters.strings("required", 1 << 16))
+    _check_packs(schema, function.param("parameters"))
+    described = {"name": name, "description": function.text("description"), "parameters": schema}
+    return {"type": "function", "function": described}
+
+
+def read_calls(message: Fields) -> list[Mapping[str, Any]]:
+    """The calls of an assistant's turn, with their arguments as objects. Raises CallerError."""
+    return [
+        {"id": call.text("id"), "type": "function", "function": _call(_function(call))}
+        for call in message.objects("tool_calls", MAX_TOOLS)
+    ]
+
+
+def _call(function: Fields) -> Mapping[str, Any]:
+    arguments, param = function.get("arguments") or {}, function.param("arguments")
+    if not isinstance(arguments, dict):
+        text = checked_text(arguments, param)
+        try:
+            arguments = read_json(text.encode()).document
+            _check_packs(arguments, param)
+        except CallerError:  # agents send a model's damaged call back with the error, for another try
+            arguments = {"invalid_json": text}
+    _check_packs(arguments, param)
+    return {"name": _name(function), "arguments": arguments}
+
+
+def _function(holder: Fields) -> Fields:
+    if (kind := holder.text("type", "function")) != "function":
+        param = holder.param("type")
+        raise UnsupportedParameter(f"{param}: only functions are supported, not {shown(kind)}", param=param)
+    return holder.object("function")
+
+
+def _name(function: Fields) -> str:
+    name, param = function.text("name"), function.param("name")
+    if not TOOL_NAME.fullmatch(name):
+        raise CallerError(f"{param} must be 1 to 128 letters, digits or _.:/-, not {shown(name)}", param=param)
+    return name
+
+
+def _check_packs(value: object, param: str) -> None:
+    try:
+        pack(value)
+    except (ValueError, OverflowError):
+        raise CallerError(f"{param} holds an integer beyond 64 bits or half a surrogate pair", param=param) from None

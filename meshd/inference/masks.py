@@ -1,0 +1,163 @@
+"""Token masks for constrained decoding, with llguidance. The library is loaded by the first grammar.
+
+A mask is a function of the constraint and the answer's ids. The matchers kept here are only a cache, so any exit can continue any
+answer.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.errors import GrammarFailed
+from meshd.inference.engine import MAX_GRAMMAR_BYTES, Constraint
+from meshd.inference.text.grammar import AnswerGrammar, Subgrammar
+from meshd.vocabulary import SessionId
+
+MAX_MATCHERS: Final = 256
+_CONTROL: Final = b"\xff"  # llguidance's prefix for tokens that match no text
+# Small models fill free whitespace until the context ends.
+_JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+
+
+@functools.cache
+def _library() -> Any:
+    import llguidance  # noqa: PLC0415  # the daemon stays small
+
+    return llguidance
+
+
+class TokenTable:
+    """A vocabulary as llguidance reads it. ``pieces`` are the bytes of each id, empty for control tokens.
+
+    One more id stands for the end of the answer, because the end tokens differ between requests.
+    """
+
+    bos_token_id = None
+
+    def __init__(self, pieces: Sequence[bytes], encode: Callable[[str], list[int]]) -> None:
+        self.tokens = [piece or b"%b<%d>" % (_CONTROL, i) for i, piece in enumerate([*pieces, b""])]
+        self.eos_token_id = len(pieces)
+        self._encode = encode
+        self._tokenizer = _library().LLTokenizer(_library().TokenizerWrapper(self))
+
+    def __call__(self, data: bytes) -> list[int]:
+        """Tokenize text that a grammar forces. Longest matches serve where the tokenizer would add a space or normalise."""
+        ids = self._encode(data.decode())
+        if b"".join(self.tokens[min(i, self.eos_token_id)] for i in ids) == data:
+            return ids
+        ids = []
+        while size := next((size for size in range(min(len(data), 32), 0, -1) if data[:size] in self._ids), 0):
+            ids.append(self._ids[data[:size]])
+            data = data[size:]
+        return ids
+
+    @functools.cached_property
+    def _ids(self) -> dict[bytes, int]:
+        return {piece: i for i, piece in enumerate(self.tokens)}
+
+    def matcher(self, grammar: str) -> Any:
+        """A matcher at the start of ``grammar``. The library bounds its work and memory."""
+        limits = _library().LLParserLimits(verbose_errors=False)
+        return _library().LLMatcher(self._tokenizer, grammar, log_level=0, limits=limits)
+
+
+@functools.cache
+def byte_table() -> TokenTable:
+    """The vocabulary with one id for each byte."""
+    return TokenTable([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
+
+
+def compile_grammar(grammar: AnswerGrammar) -> bytes:
+    """Return the grammar for `Constraint`. Raises GrammarFailed, which names the request's field."""
+    parts, param = [], None
+    try:
+        for at, part in enumerate(grammar.parts):
+            param = part.param
+            parts.append({"name": f"part{at}", **_translated(part)})
+            _checked(parts[-1:])
+        return _checked([{"lark_grammar": grammar.lark}, *parts])
+    except Exception as error:  # the GBNF reader raises bare Exception
+        raise GrammarFailed(f"{param} cannot be enforced: {str(error)[:300]}", param=param) from error
+
+
+def _translated(part: Subgrammar) -> dict[str, Any]:
+    if part.kind == "json":
+        return {"json_schema": {**json.loads(part.source), "x-guidance": _JSON_STYLE}}
+    if part.kind == "regex":
+        return {"lark_grammar": f"start: /{_library().regex_to_lark(part.source, 'dw')}/"}
+    return {"lark_grammar": _library().grammar_from("gbnf", part.source)}
+
+
+def _checked(grammars: list[dict[str, Any]]) -> bytes:
+    text = json.dumps({"grammars": grammars}, separators=(",", ":"))
+    if len(text) > MAX_GRAMMAR_BYTES:
+        raise ValueError(f"its grammar has more than {MAX_GRAMMAR_BYTES} bytes")
+    matcher = byte_table().matcher(text)
+    matcher.compute_bitmask()
+    if matcher.is_error():
+        raise ValueError(matcher.get_error())
+    return text.encode()
+
+
+@dataclass(slots=True)
+class _Matched:
+    matcher: Any
+    ids: tuple[int, ...] = ()
+
+
+class Masks:
+    """The masks of one engine's sessions. ``table`` is called once, for the first grammar."""
+
+    def __init__(self, vocab_size: int, table: Callable[[], TokenTable]) -> None:
+        self._size = vocab_size
+        self._table = functools.cache(table)
+        self._sessions: dict[SessionId, _Matched] = {}  # least recently used first
+
+    def allowed(
+        self, session: SessionId, constraint: Constraint, final: tuple[int, ...], drawn: Sequence[int]
+    ) -> bytearray:
+        """Return a byte for each id, zero if it must not come next. Raises GrammarFailed.
+
+        ``final`` is the answer so far. ``drawn`` follows it in a window of drafts, and the entry may discard it.
+        """
+        ends = [token for token in constraint.eos_ids if token < self._size]
+        if constraint.grammar and not any(token in ends for token in drawn):
+            matcher = self._after(session, constraint, final)
+            if drawn:
+                matcher = matcher.deep_copy()
+                matcher.consume_tokens(list(drawn))
+            mask = bytearray(matcher.compute_logit_bias()[: self._size + 1])
+            if matcher.is_error():
+                raise GrammarFailed(matcher.get_error())
+            may_end = bool(mask.pop())
+        else:
+            mask, may_end = bytearray(b"\x01") * self._size, True
+        for token in ends:
+            mask[token] = 0
+        # A complete grammar outranks min_tokens.
+        if may_end and (len(final) + len(drawn) >= constraint.min_tokens or not any(mask)):
+            for token in ends:
+                mask[token] = 1
+        if mask == bytes(self._size):
+            raise GrammarFailed("no token of this model continues the answer")
+        return mask
+
+    def drop(self, session: SessionId) -> None:
+        """Free an ended session's matcher."""
+        self._sessions.pop(session, None)
+
+    def _after(self, session: SessionId, constraint: Constraint, ids: tuple[int, ...]) -> Any:
+        known = self._sessions.pop(session, None)
+        if known is None or ids[: len(known.ids)] != known.ids:
+            known = _Matched(self._table().matcher(constraint.grammar.decode(errors="replace")))
+        for token in ids[len(known.ids) :]:
+            known.matcher.consume_token(token)
+        known.ids = ids
+        self._sessions[session] = known
+        if len(self._sessions) > MAX_MATCHERS:
+            self.drop(next(iter(self._sessions)))
+        return known.matcher

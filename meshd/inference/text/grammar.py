@@ -1,0 +1,65 @@
+"""The grammar of a constrained answer: free reasoning, then forced tool calls or structured content. Pure.
+
+Grammars are over text and name no token, so they are the same for every tokenizer. `inference/masks.py` compiles them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Literal
+
+from msgspec import Struct
+
+from meshd.inference.text.tool_formats import HARMONY, ToolFormat
+
+
+class Subgrammar(Struct, frozen=True):
+    """What a request's field ``param`` demands: a JSON schema, a regular expression, or a grammar in Lark or GBNF."""
+
+    kind: Literal["json", "regex", "grammar"]
+    source: str
+    param: str
+
+
+class AnswerGrammar(Struct, frozen=True):
+    """A Lark grammar that refers to its ``parts`` as ``@part0``, ``@part1`` and so on."""
+
+    lark: str
+    parts: tuple[Subgrammar, ...]
+
+
+def answer_grammar(
+    form: ToolFormat,
+    calls: Mapping[str, Subgrammar],
+    content: Subgrammar | None,
+    *,
+    parallel: bool = False,
+    think: tuple[str, str] | None = None,
+) -> AnswerGrammar:
+    """Return the grammar of answers that are ``content`` or call the tools in ``calls``.
+
+    ``think`` are the tags of a reasoning block that may come first. The first is empty if the prompt has opened the block.
+    """
+    rules, bodies, lead, final = [], [], "", ""
+    if form == HARMONY:
+        lead = '("<|channel|>analysis<|message|>" thought "<|start|>assistant")?'
+        think, final = ("", "<|end|>"), "<|channel|>final<|message|>"
+    elif think:
+        lead = f"({literal(think[0])} thought /\\n\\n?/?)" + ("?" if think[0] else "")
+    if think:
+        rules.append(f"thought[lazy]: /(?s:.*)/ {literal(think[1])}")
+    if calls:
+        each = (f"{literal(form.head.replace('NAME', name))} @part{at}" for at, name in enumerate(calls))
+        rules.append(f"call: ({' | '.join(each)}) {literal(form.tail)}")
+        more = f"({literal(form.joint)} call)*" if parallel and form.joint is not None else ""
+        bodies.append(f"{literal(form.around[0])} call {more} {literal(form.around[1])}")
+    if content:
+        bodies.append(f"{literal(final)} @part{len(calls)}")
+    lark = "\n".join([f"start: {lead} ({' | '.join(bodies)})", *rules])
+    return AnswerGrammar(lark, (*calls.values(), *([content] if content else [])))
+
+
+def literal(text: str) -> str:
+    """``text`` in Lark."""
+    return json.dumps(text, ensure_ascii=False) if text else ""
