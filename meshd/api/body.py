@@ -17,7 +17,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
-from meshd.inference.text.tool_formats import described_turns, native_turns
+from meshd.inference.text.tool_formats import HERMES, described_turns, native_turns
 from meshd.vocabulary import ModelSpec
 
 MAX_MESSAGES = 4096
@@ -111,9 +111,19 @@ async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
     messages = read_messages(fields.get("messages"))
     variables = fields.get("chat_template_kwargs") or {}
     tools, form = read_tools(fields).tools, owner.text.template.tools
-    messages = native_turns(messages, form) if form else described_turns(messages, tools)
-    if form and tools:
-        variables = {**variables, "tools": tools}
+    if form and (tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)):
+        try:
+            return await _rendered(native_turns(messages, form), {**variables, "tools": tools or None}, owner)
+        except CallerError:
+            # Hermes' own template fails on nested schemas. Described tools lead to the same calls.
+            if form != HERMES:
+                raise
+    return await _rendered(described_turns(messages, tools), variables, owner)
+
+
+async def _rendered(
+    messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any], owner: EntryModel
+) -> Sequence[int]:
     text = "".join(message["content"] + str(message.get("tool_calls", "")) for message in messages)
     await refuse_hopeless(text + (str(variables) if variables else ""), owner, "messages")
     # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.

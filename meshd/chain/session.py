@@ -48,7 +48,7 @@ from meshd.chain.messages import (
 )
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
-from meshd.chain.steps import ASKED_TOKENS, SCORED_ROWS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder
+from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
 from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
@@ -115,7 +115,9 @@ class Session:
         self._self = self_id
         self._request = request
         self._replicas = replicas
-        self._chunk_rows = SCORED_ROWS if request.score_prompt else chunk_rows
+        self._chunk_rows = (
+            min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
+        )
         self._drafts = drafts
         self._steps = StepBuilder(session, self_id, request, digest, num_layers)
         self._replacements = ReplacementPolicy(self_id, replicas)
@@ -143,7 +145,8 @@ class Session:
         self._hedge_timer = HedgeTimer(now)
         self._due = math.inf
         self._transcribed: dict[NodeId, int] = {}  # how many ids each hop has
-        self._transcribe_at = now + TRANSCRIBE_S
+        # A scored prompt has other chunks, which may round differently. Without a transcript its state is never reused.
+        self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIBE_S
 
     # --- what the shell calls -----------------------------------------------------------------------------------------
 

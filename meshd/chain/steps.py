@@ -16,7 +16,7 @@ from typing import Final
 from meshd.chain.drafts import MAX_DRAFTS
 from meshd.chain.guide import Guide
 from meshd.chain.hop import FILL_ROWS
-from meshd.chain.messages import Fill, Need, Open, Phase, Plan, Progress, Reply, Step
+from meshd.chain.messages import MAX_CHOICES, Fill, Need, Open, Phase, Plan, Progress, Reply, Step
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
@@ -25,7 +25,6 @@ from meshd.inference.engine import Choice, Constraint
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
-SCORED_ROWS: Final = 32  # in a step: their choices, with all alternatives, fit the head of one reply
 RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 
 
@@ -221,6 +220,11 @@ class StepBuilder:
         """Room for the prompt and the next few hundred tokens, never more than the request can use."""
         grown = max(1, -(-(end - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
         return self.prompt_len + min(self._max_tokens, grown)
+
+
+def scored_rows(alternatives: int | None) -> int:
+    """The rows in a step of a scored prompt. Their choices must fit the head of one reply."""
+    return MAX_CHOICES if (alternatives or 0) <= 10 else MAX_CHOICES // 2
 
 
 def tenant_key(tenant: str) -> str:

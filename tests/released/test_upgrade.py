@@ -13,7 +13,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export
-from tests.rooms import FLAGS, HALVES, MODEL, PATIENCE_S, PROMPT, ended, expected, noise, streamed
+from tests.rooms import FLAGS, HALVES, MODEL, PATIENCE_S, PROMPT, ended, expected, noise, streamed, until
 
 pytestmark = pytest.mark.daemon
 
@@ -62,6 +62,40 @@ def test_no_field_or_metric_of_the_released_version_is_gone(room):
     old, new = surface(room, "old1"), surface(room, "new1")
     assert old - new == set()
     assert "./mesh/model.boundaries" in new - old  # the two are different versions
+
+
+def test_a_grammar_passes_a_released_hop_and_avoids_a_released_exit(room):
+    def through_old():
+        body = {"prompt": "hi", "guided_regex": "[0-9]{9}"}
+        answer = httpx.post(f"{room.nodes['new2'].url}/v1/completions", json=body)
+        assert re.fullmatch("[0-9]{9}", answer.json()["choices"][0]["text"])
+        return answer.headers["x-mesh-route"].startswith("old1")
+
+    until(through_old, "a route began at the released node")
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"temperature": 0, "tools": {}, "tool_choice": "auto", "parallel_tool_calls": "x", "n": 1.0, "echo": 0},
+        {"top_p": 0.8, "logit_bias": [], "min_tokens": False, "guided_json": {}, "ignore_eos": ""},
+        {"frequency_penalty": 1, "stop": ["a"], "response_format": {"type": "text", "json_schema": 1}},
+    ],
+)
+def test_both_versions_give_the_same_completions(room, more):
+    asked = {
+        "messages": [{"role": "user", "content": "hi", "tool_calls": []}],
+        "prompt": ["hi"],
+        "seed": 1,
+        "max_tokens": 6,
+    }
+    for path, logprobs in (("/v1/chat/completions", True), ("/v1/completions", 2)):
+        for stream in (False, True):
+            body, found = {**asked, **more, "logprobs": logprobs, "stream": stream}, []
+            for name in ("old1", "new1"):
+                text = httpx.post(room.nodes[name].url + path, json=body).text
+                found.append([json.loads(each)["choices"] for each in re.findall(r"\{.*", text)])
+            assert found[0] == found[1]
 
 
 @pytest.mark.parametrize(("entry", "victim", "heir"), [("old1", "old2", "new2"), ("new1", "new2", "old2")])

@@ -29,6 +29,15 @@ def test_a_stage_dies_in_mid_answer(smollm2_room: LocalRoom, kind: str) -> None:
     assert (lost["from"], lost["to"], lost["exact"]) == ("n2", "n3", True)
 
 
+def test_a_schema_and_the_logprobs_of_a_prompt(smollm2_room: LocalRoom) -> None:
+    city = {"prompt": "The city:", "guided_json": {"enum": ["Köln", "東京"]}, "top_p": 0.9}
+    scored = {"prompt": [f"The capital of France is {end}" for end in ("Paris", "cheese")], "echo": True, "logprobs": 1}
+    with smollm2_room.client("n1") as client:
+        assert client.post("/v1/completions", city)["choices"][0]["text"] in ('"Köln"', '"東京"')
+        right, wrong = client.post("/v1/completions", {**scored, "max_tokens": 0})["choices"]
+    assert right["logprobs"]["token_logprobs"][-1] > wrong["logprobs"]["token_logprobs"][-1] + 3
+
+
 def test_a_worker_dies_under_its_daemon(smollm2_room: LocalRoom) -> None:
     daemon = smollm2_room.nodes["n2"].process
     assert daemon is not None

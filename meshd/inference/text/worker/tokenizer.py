@@ -97,8 +97,7 @@ class TextModel:
         if self._template is None:
             raise CallerError(self._template_fault, param="messages")
         prepared = [self._masked_all(message) for message in plain_messages(messages)]
-        with_tools = "tools" in (variables or {}) or any("tool_calls" in message for message in messages)
-        template = self._tool_template if self._tool_template and with_tools else self._template
+        template = self._tool_template if self._tool_template and "tools" in (variables or {}) else self._template
         text = template.render(prepared, self._masked_all(variables or {}))
         return self._ids(text, add_special_tokens=False)
 
