@@ -64,17 +64,21 @@ def draw_guided(row: Array, position: int, run: Run, earlier: Sequence[Choice], 
             raise BadTensor(f"a token id outside 0..{len(row) - 1}")
     else:
         drawn = [choice.token for choice in earlier[len(run.targets) :]]
-        allowed = np.frombuffer(masks.allowed(run.session, constraint, run.history, drawn), np.uint8) != 0
-        scores = np.where(allowed, row, np.float32(-np.inf))
-        for biased, bias in constraint.bias:
-            scores[biased : biased + 1] += bias
-        token = int(scores.argmax())
-        if scores[token] == -np.inf:
-            raise GrammarFailed("the model rules out every token that continues the answer")
-        if not _is_greedy(sampling):
-            token = _draw_one(scores, position, sampling, Counter((*run.history, *drawn)))
+        allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
+        if constraint.bias or not allowed[token] or not _is_greedy(sampling):
+            seen = Counter((*run.history, *drawn) if sampling.needs_history else ())
+            token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen)
     logprob, top = _logprobs(row, token, sampling.logprobs)
     return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
+
+
+def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
+    scores = np.where(np.frombuffer(allowed, np.uint8) != 0, row, np.float32(-np.inf))
+    for token, bias in constraint.bias:
+        scores[token : token + 1] += bias  # a peer may name an id beyond the vocabulary
+    if scores.max() == -np.inf:
+        raise GrammarFailed("the model rules out every token that continues the answer")
+    return scores
 
 
 def _is_greedy(sampling: Sampling) -> bool:
