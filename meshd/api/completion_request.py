@@ -62,8 +62,10 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiNode, tenant: st
     form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
     if use.forced or structure:
         content = None if use.forced else structure
+        # A model that was not trained on tools repeats a forced call until its context ends.
+        parallel = use.parallel and template.tools is not None
         grammar = await owner.text.grammar(
-            answer_grammar(form, use.grammars(), content, parallel=use.parallel, think=think)
+            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
         )
     ends = owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset())
     wish = _Wish("messages", [prompt], max_tokens, alternatives if logprobs else None, grammar, ends)

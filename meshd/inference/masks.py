@@ -30,7 +30,7 @@ def _library() -> Any:
     return llguidance
 
 
-class TokenTable:
+class MaskVocabulary:
     """A vocabulary as llguidance reads it. ``pieces`` are the bytes of each id, empty for control tokens.
 
     One more id stands for the end of the answer, because the end tokens differ between requests.
@@ -66,9 +66,9 @@ class TokenTable:
 
 
 @functools.cache
-def byte_table() -> TokenTable:
+def byte_table() -> MaskVocabulary:
     """The vocabulary with one id for each byte."""
-    return TokenTable([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
+    return MaskVocabulary([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
 
 
 def compile_grammar(grammar: AnswerGrammar) -> bytes:
@@ -112,7 +112,7 @@ class _Matched:
 class Masks:
     """The masks of one engine's sessions. ``table`` is called once, for the first grammar."""
 
-    def __init__(self, vocab_size: int, table: Callable[[], TokenTable]) -> None:
+    def __init__(self, vocab_size: int, table: Callable[[], MaskVocabulary]) -> None:
         self._size = vocab_size
         self._table = functools.cache(table)
         self._sessions: dict[SessionId, _Matched] = {}  # least recently used first

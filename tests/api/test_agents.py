@@ -81,7 +81,8 @@ def test_calls_whole_and_streamed_and_their_results() -> None:
 def test_a_forced_call(api: openai.OpenAI, choice: Any) -> None:
     (answer,) = api.chat.completions.parse(model="", messages=HI, tools=[TOOL], tool_choice=choice, seed=1).choices
     assert answer.finish_reason == "tool_calls"
-    assert isinstance(answer.message.tool_calls[0].function.parsed_arguments, Weather)
+    (call,) = answer.message.tool_calls
+    assert isinstance(call.function.parsed_arguments, Weather)
 
 
 def test_parse_with_and_without_tools(api: openai.OpenAI) -> None:

@@ -135,6 +135,7 @@ def test_the_mask_begins_after_the_thinking(begin: str, text: str, expected: byt
 def test_markup_inside_structured_content_is_text() -> None:
     text = '{"a": "[TOOL_CALLS]go[ARGS]{}"}'
     assert parsed(MISTRAL, [text.encode()], structured=True) == MessageDelta(text)
+    assert not parsed(HERMES, [b'<tool_call>\n{"name": "g'], structured=True)
 
 
 TALK: list[dict[str, Any]] = [
@@ -155,7 +156,7 @@ def test_turns_suit_the_template() -> None:
     short = native_turns(TALK, NEMO)
     assert short[1]["tool_calls"][1]["id"] == short[2]["tool_call_id"]
     assert len(short[2]["tool_call_id"]) == 9
-    plain = described_turns(TALK, [{"name": "lookup"}])
+    plain = described_turns(TALK, [{"function": {"name": "lookup", "parameters": {}}}])
     assert [turn["role"] for turn in plain] == ["system", "user", "assistant", "user"]
     assert "lookup" in plain[0]["content"]
     assert [call.name for call in parsed(HERMES, [plain[2]["content"].encode()]).calls] == ["a", "b"]

@@ -132,10 +132,12 @@ def described_turns(messages: Sequence[ChatMessage], tools: Sequence[Mapping[str
 
 def _instructions(tools: Sequence[Mapping[str, Any]]) -> str:
     listed = "\n".join(map(_json, tools))
+    first = tools[0]["function"]  # small models copy a placeholder, or invent names like it
+    example = {"name": first["name"], "arguments": dict.fromkeys(first["parameters"].get("required", ()), "...")}
     return (
         f"You have access to the following tools:\n<tools>\n{listed}\n</tools>\n\n"
-        "If a tool helps with the request, call it by answering in exactly this format:\n"
-        '<tool_call>\n{"name": "tool_name", "arguments": {"argument_name": "value"}}\n</tool_call>\n'
+        "If a tool helps with the request, call it by answering in the format of this example:\n"
+        f"<tool_call>\n{_json(example)}\n</tool_call>\n"
         "You then get its result, and answer the user with it."
     )
 

@@ -221,10 +221,10 @@ class MessageParser:
             yield from self._gemma_call()
         elif not self._form.closer:
             yield from self._mistral_call()
-        if self.calls == before:
-            self._prose("".join(scan.taken))
-        else:
+        if self.calls > before:
             yield from scan.accept(self._form.closer)
+        elif not (self._structured and opener):  # under a grammar, it is a call that was cut off
+            self._prose("".join(scan.taken))
 
     def _json_call(self, *, marked: bool) -> _Parse[None]:
         """``{"name": …, "arguments": …}`` in any order. Without an opener, it needs arguments and a known name."""

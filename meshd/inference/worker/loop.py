@@ -43,7 +43,7 @@ from meshd.inference.engine import (
     Run,
     most_rows,
 )
-from meshd.inference.masks import Masks, TokenTable
+from meshd.inference.masks import Masks, MaskVocabulary
 from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import copies, messages, pages
@@ -523,7 +523,7 @@ class Loop:
         return self._stage.lm_head(residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype))
 
 
-def _token_table(folder: Path, vocab_size: int) -> TokenTable:
+def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
     from meshd.inference.text.worker.tokenizer import TextModel  # noqa: PLC0415  # only an exit with a grammar needs it
 
     return TextModel(folder).table(vocab_size)

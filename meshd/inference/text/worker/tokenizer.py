@@ -28,7 +28,7 @@ from tokenizers import Tokenizer as Fast
 
 from meshd.errors import CallerError, ModelRefused
 from meshd.inference.engines import ENGINES
-from meshd.inference.masks import TokenTable, compile_grammar
+from meshd.inference.masks import MaskVocabulary, compile_grammar
 from meshd.inference.text.detokenize import REPLACEMENT, THINK, THINK_END
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts
@@ -127,10 +127,10 @@ class TextModel:
     def _anchor_text(self) -> str:
         return self.decode(self._anchor)
 
-    def table(self, vocab_size: int) -> TokenTable:
+    def table(self, vocab_size: int) -> MaskVocabulary:
         """The vocabulary for masks over ``vocab_size`` logits."""
         pieces = [self.piece(token) for token in range(vocab_size)]
-        return TokenTable(pieces, functools.partial(self._ids, add_special_tokens=False))
+        return MaskVocabulary(pieces, functools.partial(self._ids, add_special_tokens=False))
 
     def grammar(self, grammar: AnswerGrammar) -> bytes:
         """`Text.grammar`."""
