@@ -115,6 +115,27 @@ def _join_list(text: str) -> tuple[Endpoint, ...]:
     return tuple(found)
 
 
+def _host_names(text: str) -> tuple[str, ...]:
+    """Parse host names. A port is dropped, since the Host check ignores it."""
+    names = text.replace(",", " ").split()
+    for name in names:
+        if not re.fullmatch(r"[\w.-]{1,253}(:\d+)?", name, re.ASCII):
+            raise ValueError(f"{name!r} is not a host name such as llm.example.org")
+    return tuple(name.partition(":")[0] for name in names)
+
+
+def _origins(text: str) -> tuple[str, ...]:
+    """Parse origins into the form that browsers send. ``*`` stands for any port, any host of an app's scheme, or any origin."""
+    origins = []
+    for origin in text.lower().replace(",", " ").split():
+        exact = r"[a-z][a-z\d+.-]*://([\w.-]+|\[[\da-f:]+\])(:\d+|:\*)?/?"
+        if not re.fullmatch(rf"\*|{exact}|(?!https?:)[a-z][a-z\d+.-]*://\*", origin, re.ASCII):
+            raise ValueError(f"{origin!r} is not an origin such as https://example.org, http://localhost:* or app://*")
+        default_port = {"http": ":80", "https": ":443"}.get(origin.partition(":")[0], "")
+        origins.append(origin.removesuffix("/").removesuffix(default_port))
+    return tuple(origins)
+
+
 def layer_range(text: str) -> LayerRange | None:
     """Parse a layer range; None for ``auto``. Raises ValueError."""
     if text.strip().lower() == "auto":
@@ -284,6 +305,12 @@ class Config:
     insecure_lan: bool = _option(_bool, False, "", "listen to other devices without a mesh key")
     api_key_file: Path | None = _option(_key_file, None, "FILE", "more API keys, a line each: infer|read|admin KEY")
     open_read: bool = _option(_bool, False, "", "see the room without a key")
+    host_names: tuple[str, ...] = _option(
+        _host_names, (), "NAME[,...]", "more host names of this node, for proxies and containers"
+    )
+    allow_origin: tuple[str, ...] = _option(
+        _origins, (), "ORIGIN[,...]", "web pages and desktop apps that may call this node (CORS)"
+    )
     admit: bool = _option(_bool, True, "", "check that another node computes correctly before using it")
     kv: str = _option(
         _choice("sticky", "stateless"),

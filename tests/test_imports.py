@@ -27,6 +27,7 @@ PURE = [
         "doctor.": "finding layers nodes network diagnosis",
         "chain.": "messages session steps timing hop hops recovery request transcript guide",
         "copies.": "messages placement pacing catalog",
+        "api.dialects.": "request reply anthropic ollama responses",
         "client.": "entries answer",
         "inference.": "copy_store scheduler engine text.text text.detokenize text.tool_formats text.tool_parser text.grammar",
     }.items()

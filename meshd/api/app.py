@@ -7,19 +7,26 @@ streams.
 
 from __future__ import annotations
 
+import time
+import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from email.utils import formatdate
+from functools import partial
+from itertools import dropwhile
 
 import trio
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
-from meshd.api import chain_api, sse, tensors, views
+from meshd.api import chain_api, sse, tensors, tokens, views
 from meshd.api.assets import assets
 from meshd.api.body import EntryModel, not_ready, owner
 from meshd.api.completion_request import read_chat, read_completion
-from meshd.api.connection import Budget, RequestPlan
+from meshd.api.connection import Budget, RequestPlan, ResponseStyle
+from meshd.api.dialects import anthropic, ollama, responses, service
+from meshd.api.dialects.reply import Json, ReplyStamp
+from meshd.api.dialects.request import Translation
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right
 from meshd.api.message import (
@@ -33,6 +40,7 @@ from meshd.api.message import (
     json_response,
     with_headers,
 )
+from meshd.api.model_cards import ModelCard
 from meshd.api.node import ApiNode
 from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
@@ -49,6 +57,7 @@ MAX_EVENT_STREAMS = 32
 LOOK_S = 0.25
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _MODEL_PATH = "/v1/models/"
+_FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +92,7 @@ class App:
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._room = RoomDocument(node, lambda: self.in_flight)
         self._assets = assets()
+        self._created = int(time.time())
         self._routes: dict[str, dict[str, Route]] = {}
         for route in self._table():
             self._routes.setdefault(route.path, {})[route.method] = route
@@ -104,6 +114,7 @@ class App:
             *(Route("GET", path, none, self._asset) for path in self._assets),
             Route("GET", "/healthz", none, self._healthz, health=True),
             Route("GET", "/readyz", none, self._readyz, health=True),
+            Route("GET", "/health", none, self._health, health=True),
             Route("GET", "/status", read, self._status, health=True),
             Route("GET", "/mesh/peers", read, self._peers),
             Route("GET", "/mesh/hive", read, self._hive),
@@ -118,6 +129,17 @@ class App:
             Route("POST", "/chain", infer, self._owner(self._chain, CHAIN, chain_api.deadline_s)),
             Route("POST", "/v1/chat/completions", infer, self._owner(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, self._owner(self._completion, OPENAI)),
+            Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),
+            Route("POST", "/v1/messages", infer, self._translated(anthropic.read_messages)),
+            Route("POST", "/v1/messages/count_tokens", infer, partial(service.count_tokens, self._dispatch)),
+            Route("POST", "/api/chat", infer, self._translated(ollama.read_chat)),
+            Route("POST", "/api/generate", infer, self._translated(ollama.read_generate)),
+            Route("POST", "/api/show", read, self._ollama_show),
+            Route("GET", "/api/tags", read, self._ollama_tags),
+            Route("GET", "/api/ps", read, self._ollama_ps),
+            Route("GET", "/api/version", read, self._ollama_version),
+            Route("POST", "/tokenize", infer, self._owner(tokens.tokenize, OPENAI, streams=False)),
+            Route("POST", "/detokenize", infer, self._owner(tokens.detokenize, OPENAI, streams=False)),
             Route("POST", "/embed", infer, self._embed, body_bytes=wire),
             Route("POST", "/forward", infer, self._forward, body_bytes=wire),
             Route("POST", "/lm-head", infer, self._lm_head, body_bytes=wire),
@@ -127,20 +149,35 @@ class App:
 
     # --- before the handler -------------------------------------------------------------------------------------------
 
+    def style(self, head: Request) -> ResponseStyle:
+        """Return the error format of the request's dialect, and its CORS headers."""
+        return ResponseStyle(service.error_format(self._canonical(head.path)), self.guards.cors(head))
+
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
+        if allowed := self.guards.preflight(head):
+            return RequestPlan(0, partial(_preflight, allowed))
         self.guards.page(head, authority)
-        route = self._find(head)
+        path = self._canonical(head.path)
+        route = self._find(replace(head, path=path))
         tenant = self.guards.access.tenant(head, route.needs)
 
         async def answer(request: Request, writer: Writer) -> Response | None:
-            return await route.handler(replace(request, tenant=tenant), writer)
+            return await route.handler(replace(request, path=path, tenant=tenant), writer)
 
         return RequestPlan(route.body_bytes, answer, health=route.health, live=route.live)
 
+    def _canonical(self, path: str) -> str:
+        """Return the path that a client means whose base URL has a slash or a ``/v1`` too many or too few, else ``path``."""
+        bare = "/" + "/".join(dropwhile("v1".__eq__, filter(None, path.split("/"))))
+        for meant in (bare, f"/v1{bare}"):
+            if meant in self._routes and f"{meant}/".startswith(_FOR_APPS):
+                return meant
+        return f"/v1{bare}" if f"/v1{bare}".startswith(_MODEL_PATH) else path
+
     def _find(self, head: Request) -> Route:
         path = _MODEL_PATH if head.path.startswith(_MODEL_PATH) else head.path
-        methods = self._routes.get(path) if head.path != _MODEL_PATH else None
+        methods = self._routes.get(path)
         if methods is None:
             meant = nearest_path(head.path, self._routes)
             host = _plain(head.headers.get("host", "127.0.0.1:8090"))
@@ -165,7 +202,12 @@ class App:
     # --- requests that an entry owns ----------------------------------------------------------------------------------
 
     def _owner(
-        self, run: _Owned, dialect: Dialect, deadline_s: Callable[[Fields], float | None] = lambda _fields: None
+        self,
+        run: _Owned,
+        dialect: Dialect,
+        deadline_s: Callable[[Fields], float | None] = lambda _fields: None,
+        *,
+        streams: bool = True,
     ) -> Handler:
         """Return a handler that parses the body, runs or forwards the request, and counts it meanwhile.
 
@@ -200,7 +242,7 @@ class App:
 
             with self._owned.share() as share:
                 share.grow(1)
-                if not fields.flag("stream"):
+                if not (streams and fields.flag("stream")):
                     return with_headers(await answer(writer), tuple(named))
                 every_s = sse.every_s(request.headers)
                 return await sse.beating(HeadedWriter(writer, named), answer, every_s=every_s, deaf=self._node.deaf)
@@ -256,6 +298,48 @@ class App:
         wanted = await read_completion(fields, own, self._node, request.tenant)
         return await answer_openai(COMPLETION, wanted, own, self._node, writer)
 
+    # --- other dialects -----------------------------------------------------------------------------------------------
+
+    def _translated(self, read: Callable[[Fields, ReplyStamp], Translation | Json]) -> Handler:
+        """Return a dialect's handler. ``read`` returns a finished document if there is nothing to generate."""
+
+        async def handler(request: Request, writer: Writer) -> Response | None:
+            fields = read_json(request.body)
+            model = fields.text("model") or next(iter(self._names()), "")
+            translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
+            if isinstance(translation, Translation):
+                return await service.answer(self._dispatch, translation, request, writer)
+            self._digest_of(self._meant(model))  # raises unless the model is served
+            return json_response(translation)
+
+        return handler
+
+    async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
+        return await self._find(request).handler(request, writer)
+
+    async def _ollama_tags(self, _request: Request, _writer: Writer) -> Response:
+        return json_response({"models": [card.tag() for card in self._cards().values()]})
+
+    async def _ollama_ps(self, _request: Request, _writer: Writer) -> Response:
+        return json_response({"models": [card.running() for card in self._cards().values()]})
+
+    async def _ollama_show(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        model = model_json(views.served_models(*self._view()), fields.text("model") or fields.text("name"))
+        return json_response(self._cards()[model["digest"]].shown())
+
+    async def _ollama_version(self, _request: Request, _writer: Writer) -> Response:
+        return json_response({"version": ollama.API_VERSION, "meshd": self._node.facts().version})
+
+    def _cards(self) -> dict[str, ModelCard]:
+        """Return the served models by digest."""
+        directory, facts, spec = self._view()
+        cards = {hive.digest: ModelCard(hive, self._created) for hive in views.served_models(directory, facts, spec)}
+        if spec is not None and spec.digest in cards:
+            thinks = (text := self._node.text()) is not None and text.template.thinks
+            cards[spec.digest] = replace(cards[spec.digest], spec=spec, quantisation=facts.quantisation, thinks=thinks)
+        return cards
+
     # --- the room -----------------------------------------------------------------------------------------------------
 
     async def _asset(self, request: Request, _writer: Writer) -> Response:
@@ -273,6 +357,11 @@ class App:
             gaps = [gap.json() for gap in hive.missing]
             return error_response(gone, beside={"status": hive.status, "missing": gaps})
         return json_response({"status": "ready", "model": hive.model, "min_replicas": hive.min_replicas, "missing": []})
+
+    async def _health(self, request: Request, writer: Writer) -> Response:
+        """Readiness, as llama.cpp's server and vLLM report it."""
+        ready = await self._readyz(request, writer)
+        return json_response({"status": "ok"}) if ready.status == 200 else ready
 
     async def _status(self, _request: Request, _writer: Writer) -> Response:
         return json_response(views.status_json(*self._view(), self.in_flight))
@@ -302,13 +391,16 @@ class App:
         return json_response(self._node.routing(self._meant(request.query.get("model", "")) or None))
 
     async def _models(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(models_json(views.served_models(*self._view())))
+        listed, cards = models_json(views.served_models(*self._view())), self._cards()
+        models = [model | cards[model["digest"]].v1_fields() for model in listed["data"]]
+        return json_response(listed | {"data": models, "has_more": False})
 
     async def _one_model(self, request: Request, _writer: Writer) -> Response:
         name = request.path.removeprefix(_MODEL_PATH)
         if not is_model_name(name):
             raise ModelNotFound(f"{name[:200]!r} is not a model's name", param="model")
-        return json_response(model_json(views.served_models(*self._view()), name))
+        model = model_json(views.served_models(*self._view()), name)
+        return json_response(model | self._cards()[model["digest"]].v1_fields())
 
     def _view(self) -> views.View:
         return self._node.directory(), self._node.facts(), self._node.spec()
@@ -357,6 +449,10 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
     if found:
         return min(found)[2]
     return next(iter(get_close_matches("/" + "/".join(words), known, 1, cutoff=0.85)), None)
+
+
+async def _preflight(allowed: Headers, _request: Request, _writer: Writer) -> Response:
+    return Response(200, headers=allowed)
 
 
 def _no_body(request: Request) -> None:

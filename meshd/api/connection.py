@@ -26,13 +26,14 @@ from meshd.api.message import (
     Headers,
     Request,
     Response,
+    dump_json,
     error_response,
     leaf_error,
     request_id,
     split_target,
     with_defaults,
 )
-from meshd.api.sse import are_events, send_error
+from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, are_events
 from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout
 from meshd.links.transport import SocketTransport
 from meshd.vocabulary import MB
@@ -109,6 +110,14 @@ class Share:
 _WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own write deadline
 
 
+@dataclass(frozen=True, slots=True)
+class ResponseStyle:
+    """What holds for any response to a request, a refusal too: the error format, and additional headers (CORS)."""
+
+    errors: ErrorFormat = OPENAI_ERRORS
+    headers: Headers = ()
+
+
 class Outgoing:
     """The `Writer` of one exchange."""
 
@@ -118,6 +127,7 @@ class Outgoing:
         self._write_s = write_s
         self._head_only = False
         self.request_id = request_id(None)
+        self.style = ResponseStyle()
         self.close = False
         self._started = False
         self._events = False
@@ -142,7 +152,8 @@ class Outgoing:
         self.request_id = name
 
     async def start(self, status: int, headers: Headers) -> None:
-        own = (*headers, ("X-Request-Id", self.request_id), *((("Connection", "close"),) if self.close else ()))
+        closing = (("Connection", "close"),) if self.close else ()
+        own = (*headers, *self.style.headers, ("X-Request-Id", self.request_id), *closing)
         event = h11.Response(status_code=status, headers=list(with_defaults(own)), reason=b"")
         data = self._h11.send(event)
         self._started, self._events = True, are_events(headers)
@@ -159,6 +170,10 @@ class Outgoing:
         await self.start(response.status, (*response.headers, ("Content-Length", str(len(response.body)))))
         await self.send(response.body)
         await self.end()
+
+    async def respond_error(self, error: MeshdError) -> None:
+        document = self.style.errors.document(error.json(), error.status)
+        await self.respond(replace(error_response(error), body=dump_json(document)))
 
     async def _write(self, data: bytes | None) -> None:
         view = memoryview(data or b"")
@@ -197,6 +212,10 @@ class RequestPlan:
 
 class Application(Protocol):
     """What the server serves."""
+
+    def style(self, head: Request) -> ResponseStyle:
+        """Return the style of the response. Called before `plan`; never raises."""
+        ...
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Decide from the head (no body yet). ``authority`` is that of an absolute target. Raises MeshdError to refuse."""
@@ -329,6 +348,7 @@ class Connection:
             client=self._client,
             request_id=out.request_id,
         )
+        out.style = self._app.style(request)
         plan = self._app.plan(request, authority)
         if self._place is not None and self.crowded and not plan.health:
             if not await self._place():
@@ -479,7 +499,7 @@ class Connection:
             raise _Gone
         unread = self._h11.their_state is not h11.DONE
         out.close = out.close or unread
-        await out.respond(error_response(error))
+        await out.respond_error(error)
         if not unread or self.dropped:
             return
         with trio.move_on_after(self._limits.linger_s):
@@ -513,9 +533,9 @@ async def _tell(out: Outgoing, error: MeshdError) -> bool:
     """Answer with an error, or end a stream with it; False if the connection can no longer be used."""
     try:
         if not out.started:
-            await out.respond(error_response(error))
+            await out.respond_error(error)
         elif out.between_events:
-            await send_error(out, error)
+            await out.send(out.style.errors.event(error.json(), error.status))
             await out.end()
         else:
             return False

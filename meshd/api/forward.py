@@ -22,12 +22,24 @@ from msgspec import Meta
 
 from meshd.api.app import App
 from meshd.api.chain_api import MAX_DEADLINE_MS
+from meshd.api.dialects.reply import Completion, json_untrusted
 from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
 from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
 from meshd.chain.session import PAUSED_S
 from meshd.directory import Directory, Member
-from meshd.errors import BadFrame, Busy, DeadlineExceeded, LinkLost, MeshdError, NoOtherEntry, NotReady, PeerError
+from meshd.errors import (
+    BadFrame,
+    Busy,
+    DeadlineExceeded,
+    LinkLost,
+    MeshdError,
+    NoOtherEntry,
+    NotFound,
+    NotReady,
+    PeerError,
+    UnsupportedParameter,
+)
 from meshd.links.codec import Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId
@@ -80,7 +92,8 @@ class RequestForwarder:
     """Implements `meshd.api.node.Forwarder`.
 
     Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried once at the
-    end, since only the link may have failed.
+    end, since only the link may have failed. An entry that lacks the route or a parameter may be of an older version, so the
+    others are asked too.
     """
 
     def __init__(self, links: Links, directory: Callable[[], Directory]) -> None:
@@ -100,6 +113,7 @@ class RequestForwarder:
         way_out = _ToClient(writer)
         last: MeshdError | None = None
         busy: Busy | None = None
+        unsupported: Response | None = None
         again = set[NodeId]()
         left = deque(member.node_id for member in entries(self._directory(), digest))
         while left:
@@ -107,7 +121,13 @@ class RequestForwarder:
             try:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
-                return await way_out.whole(await _hand_over(link, replace(request, waited_s=waited_s), way_out))
+                response = await _hand_over(link, replace(request, waited_s=waited_s), way_out)
+                code = _error_code_untrusted(response)
+                if code == NotFound.code:
+                    raise NotReady(f"the entries for this model run a version without {request.path}; upgrade one")
+                if code != UnsupportedParameter.code:
+                    return await way_out.whole(response)
+                unsupported = response
             except (PeerError, NotReady, Busy) as error:
                 if way_out.answered:  # the client already has tokens, so it must resume by itself
                     raise NotReady(f"the entry that answered in this node's place is gone: {error.message}") from error
@@ -118,11 +138,20 @@ class RequestForwarder:
                     left.append(entry)
         if busy is not None:  # carries Retry-After
             raise busy
+        if unsupported is not None:
+            return await way_out.whole(unsupported)
         if isinstance(last, PeerError):
             raise NotReady(f"this node lets another entry answer, and that one did not: {last.message}")
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
+
+
+def _error_code_untrusted(response: Response | None) -> object:
+    """Return the code of an entry's 400 or 404, else None. Raises BadFrame."""
+    if response is None or response.status not in (400, 404):
+        return None
+    return (json_untrusted(response.body, Completion).error or {}).get("code")
 
 
 class _ToClient:

@@ -1,4 +1,4 @@
-"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF) and API keys. Pure.
+"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF), CORS and API keys. Pure.
 
 A page in a local browser can send requests to loopback. Direct requests carry an Origin or are marked cross-site. Requests
 through a name that points here have a foreign Host. Keys keep other people out. Only their hashes are stored, and compared in
@@ -14,6 +14,7 @@ import binascii
 import hashlib
 import hmac
 import ipaddress
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -23,6 +24,8 @@ from meshd.api.message import Headers, Request
 from meshd.errors import Forbidden, Unauthorized, UsageError
 
 _FORWARDING = ("forwarded", "x-forwarded-for", "x-real-ip")
+_HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
+_ORIGIN = re.compile(r"[!-~]{1,300}")
 
 
 class Right(IntEnum):
@@ -51,18 +54,22 @@ def check_host(request: Request, authority: str | None, names: frozenset[str]) -
     for host in (authority, request.headers.get("host")):
         if host is not None and not _own_host(host, names):
             raise Forbidden(
-                f"host {host[:100]!r} is not known to this node; use the node's IP address,"
-                f" or start it with --advertise-http {host[:100]}"
+                f"host {host[:100]!r} is not known to this node; send a valid API key, use the node's IP address,"
+                f" or start it with --host-names {_host_name(host)[:100]}"
             )
 
 
-def _own_host(host: str, names: frozenset[str]) -> bool:
+def _host_name(host: str) -> str:
     name = host.strip().lower()
     if name.startswith("["):
         name = name[1:].partition("]")[0]
     elif name.count(":") == 1:
         name = name.partition(":")[0]
-    name = name.removesuffix(".")
+    return name.removesuffix(".")
+
+
+def _own_host(host: str, names: frozenset[str]) -> bool:
+    name = _host_name(host)
     if name == "localhost" or name.endswith(".localhost") or name in names:
         return True
     try:
@@ -72,8 +79,8 @@ def _own_host(host: str, names: frozenset[str]) -> bool:
     return True
 
 
-def check_origin(request: Request) -> None:
-    """Raise Forbidden for cross-origin requests. Same-origin pages must send application/json, which forms cannot."""
+def check_origin(request: Request, *, allowed: bool) -> None:
+    """Raise Forbidden for a cross-origin request unless it is ``allowed``. Pages must send JSON, which forms cannot."""
     headers = request.headers
     origin = headers.get("origin")
     if origin is None:
@@ -83,8 +90,11 @@ def check_origin(request: Request) -> None:
         return
     host = headers.get("host", "").lower()
     scheme, _, rest = origin.lower().partition("://")
-    if scheme not in ("http", "https") or not host or rest != host:
-        raise Forbidden(f"origin {origin[:100]!r} is not this node; web pages of other sites may not call it")
+    if not allowed and (scheme not in ("http", "https") or not host or rest != host):
+        raise Forbidden(
+            f"origin {origin[:100]!r} is not this node; web pages of other sites may not call it"
+            " unless --allow-origin names them, or is '*' and they send a valid API key"
+        )
     if request.method not in ("GET", "HEAD"):
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind != "application/json":
@@ -140,8 +150,7 @@ class Access:
         """Return the request's tenant. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
         if needs is Right.NONE:
             return ""
-        given = _given_key(request.headers)
-        key = self._find(given) if given is not None else None
+        key = self.key_of(request)
         if key is not None and key.right >= needs:
             return key.tenant
         if self.open_all or (self.open_read and needs is Right.READ):
@@ -150,10 +159,14 @@ class Access:
             return ""
         if key is not None:
             raise Forbidden(f"this key may not do that: it needs the right {needs.name.lower()!r}")
-        problem = "a key is needed" if given is None else "this key is not known"
+        problem = "this key is not known" if _given_keys(request.headers) else "a key is needed"
         raise KeyRefused(
             f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
         )
+
+    def key_of(self, request: Request) -> ApiKey | None:
+        """Return the request's valid key, if it has one."""
+        return next(filter(None, map(self._find, _given_keys(request.headers))), None)
 
     def _find(self, given: str) -> ApiKey | None:
         digest = hashlib.sha256(given.encode("utf-8", "surrogateescape")).digest()
@@ -164,7 +177,12 @@ class Access:
         return found
 
 
-def _given_key(headers: Mapping[str, str]) -> str | None:
+def _given_keys(headers: Mapping[str, str]) -> list[str]:
+    """Anthropic's clients send ``x-api-key``, and may send a placeholder in one of the two headers."""
+    return [key for key in (_authorization(headers), headers.get("x-api-key")) if key is not None]
+
+
+def _authorization(headers: Mapping[str, str]) -> str | None:
     """Return the Bearer token or Basic password. An unreadable one gives "", which matches no key."""
     scheme, _, value = headers.get("authorization", "").strip().partition(" ")
     if scheme.lower() == "bearer":
@@ -193,11 +211,42 @@ class Guards:
 
     access: Access = field(default_factory=Access)
     names: frozenset[str] = frozenset()  # lower-case host names of this node
+    origins: tuple[str, ...] = ()  # --allow-origin, in lower case
 
     def page(self, request: Request, authority: str | None) -> None:
-        """The checks against web pages, which hold on every route."""
-        check_host(request, authority, self.names)
-        check_origin(request)
+        """The checks against web pages, which hold on every route. A page that rebinds a name has no key."""
+        keyed = self.access.key_of(request) is not None
+        if not keyed:
+            check_host(request, authority, self.names)
+        # Without the key, "*" would give every site the trust that callers on this device have.
+        check_origin(request, allowed=self._names_origin(request) or (keyed and "*" in self.origins))
+
+    def cors(self, request: Request) -> Headers:
+        """Return the headers that let an allowed origin read a response. They never allow a browser's stored credentials."""
+        origin = request.headers.get("origin", "")
+        if not _ORIGIN.fullmatch(origin) or not ("*" in self.origins or self._names_origin(request)):
+            return ()
+        return ("Access-Control-Allow-Origin", origin), ("Access-Control-Expose-Headers", "*"), ("Vary", "Origin")
+
+    def preflight(self, request: Request) -> Headers:
+        """Return the answer to an allowed origin's preflight, which carries no key; nothing for other requests."""
+        if request.method != "OPTIONS" or not self.cors(request):
+            return ()
+        wanted = request.headers.get("access-control-request-headers", "")
+        return (
+            ("Access-Control-Allow-Methods", "GET, HEAD, POST"),
+            ("Access-Control-Allow-Headers", wanted if _HEADER_NAMES.fullmatch(wanted) else "authorization, *"),
+            ("Access-Control-Allow-Private-Network", "true"),
+            ("Access-Control-Max-Age", "600"),
+        )
+
+    def _names_origin(self, request: Request) -> bool:
+        origin = request.headers.get("origin", "").lower()
+        return any(
+            origin.startswith(each[:-1]) if each.endswith("*") else origin == each
+            for each in self.origins
+            if each != "*"
+        )
 
 
 def host_names(names: Iterable[str]) -> frozenset[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
@@ -19,6 +20,8 @@ from meshd.eventlog import EventLog
 
 _TYPE = "text/event-stream"
 SSE_HEADERS: Headers = (("Content-Type", f"{_TYPE}; charset=utf-8"), ("X-Accel-Buffering", "no"))
+_LINES = "application/x-ndjson"
+NDJSON_HEADERS: Headers = (("Content-Type", _LINES), ("X-Accel-Buffering", "no"))
 DONE = b"data: [DONE]\n\n"
 KEEP_ALIVE = b": still here\n\n"
 
@@ -34,8 +37,8 @@ def is_comment(data: bytes) -> bool:
 
 
 def are_events(headers: Headers) -> bool:
-    """True for the headers of a stream of events."""
-    return any(name.lower() == "content-type" and value.startswith(_TYPE) for name, value in headers)
+    """True for the headers of a stream of events or of JSON lines."""
+    return any(name.lower() == "content-type" and value.startswith((_TYPE, _LINES)) for name, value in headers)
 
 
 async def send_error(writer: Writer, error: MeshdError) -> None:
@@ -53,6 +56,17 @@ def refusal_event(response: Response) -> bytes:
 
 def _error_event(error: Mapping[str, Any], status: int) -> bytes:
     return frame({"error": {**error, "status": status}})
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorFormat:
+    """How a dialect encodes an error object and its status: as a response's ``document``, and as a stream's last ``event``."""
+
+    document: Callable[[dict[str, Any], int], dict[str, Any]]
+    event: Callable[[dict[str, Any], int], bytes]
+
+
+OPENAI_ERRORS: Final = ErrorFormat(lambda error, _status: {"error": error}, _error_event)
 
 
 # --- the event stream -------------------------------------------------------------------------------------------------

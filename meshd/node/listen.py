@@ -79,5 +79,5 @@ def guards_of(config: Config, ring: KeyRing | None) -> Guards:
     )
     device = socket.gethostname()  # the network name, regardless of --name
     told = [endpoint.host for endpoint in (config.advertise, config.advertise_http) if endpoint is not None]
-    own = [config.name, device, device.partition(".")[0], *told]
-    return Guards(access, host_names(own))
+    own = [config.name, device, device.partition(".")[0], *told, *config.host_names]
+    return Guards(access, host_names(own), config.allow_origin)

@@ -168,7 +168,6 @@ def test_requests_are_counted_while_they_run_whatever_ends_them() -> None:
     "tail",
     [
         *[
-            "",
             ".",
             "..",
             "../..",
@@ -268,17 +267,10 @@ def test_unknown_paths_and_encoded_known_ones() -> None:
 @pytest.mark.parametrize(
     ("path", "right"),
     [
-        ("/v1/v1/chat/completions", "/v1/chat/completions"),
-        ("/chat/completions", "/v1/chat/completions"),
-        ("/v1/chat/completions/", "/v1/chat/completions"),
-        ("//v1//chat/completions", "/v1/chat/completions"),
         ("/V1/Chat/Completions", "/v1/chat/completions"),
         ("/v1/chat/completion", "/v1/chat/completions"),
         ("/openai/v1/completions", "/v1/completions"),
-        ("/completions", "/v1/completions"),
         ("/v1/chain", "/chain"),
-        ("/v1/models/", "/v1/models"),
-        ("/models", "/v1/models"),
         ("/v1/status", "/status"),
         ("/nowhere", None),
         ("//", "/"),
@@ -290,6 +282,26 @@ def test_a_path_that_is_nearly_right_is_told_the_right_one(path: str, right: str
     message = document["error"]["message"]
     assert status == 404
     assert message.endswith(f"; use http://localhost{right}" if right else "GET / lists what there is")
+
+
+@pytest.mark.parametrize("base", ["", "/", "/v1/", "//v1/", "/v1/v1"])
+@pytest.mark.parametrize("end", ["", "/"])
+def test_a_base_url_may_have_v1_and_slashes_or_not(base: str, end: str) -> None:
+    passed = Passed()
+    with client(Rig(text=None, pass_on=passed)) as http:
+        for path in ("/models", "/models/tiny", "/api/tags", "/health"):
+            assert raw_get(http, base + path + end)[0] == 200, path
+        for path in ("/chat/completions", "/completions"):
+            http.post(http.base_url.copy_with(path=base + path + end), json={}).raise_for_status()
+            assert passed.requests[-1][0].path == f"/v1{path}"  # the only spelling that older entries know
+
+
+def test_health_is_readiness() -> None:
+    rig = Rig()
+    with client(rig) as http:
+        assert http.get("/health").json() == {"status": "ok"}
+        rig.directory = TWO.replace([member(N1, "n1", (0, 15))])
+        assert http.get("/health").status_code == 503
 
 
 def test_the_front_page_lists_what_there_is() -> None:

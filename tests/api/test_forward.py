@@ -24,9 +24,11 @@ from meshd.errors import (
     LinkLost,
     MeshdError,
     NoOtherEntry,
+    NotFound,
     NotReady,
     PeerError,
     StageUnavailable,
+    UnsupportedParameter,
     WrongPeer,
 )
 from meshd.links.interface import Link, Message, Stream
@@ -154,6 +156,12 @@ def failing(error: MeshdError) -> Rig:
 def test_an_entry_that_takes_nothing_now_costs_no_answer(first: Rig) -> None:
     status, body = asked_of(first, Rig(FakeChain(tuple(b"yes"))))
     assert (status, b'"text":"y"' in body) == (200, True)
+
+
+@pytest.mark.parametrize("error", [NotFound("no such path"), UnsupportedParameter("no tools")])
+def test_an_entry_of_an_older_version_is_left_for_one_that_can_answer(error: MeshdError) -> None:
+    assert asked_of(failing(error), Rig(FakeChain(tuple(b"yes"))))[0] == 200
+    assert asked_of(failing(error), failing(UnsupportedParameter("no tools")))[0] == 400
 
 
 def test_what_every_entry_would_say_is_the_answer() -> None:

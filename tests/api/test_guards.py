@@ -165,7 +165,7 @@ def test_own_hosts(host: str) -> None:
     ],
 )
 def test_foreign_hosts(host: str) -> None:
-    with pytest.raises(Forbidden, match="--advertise"):
+    with pytest.raises(Forbidden, match="--host-names"):
         GUARDS.page(request(host=host), None)
 
 

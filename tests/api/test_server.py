@@ -14,7 +14,7 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.api.connection import HttpLimits, RequestPlan
+from meshd.api.connection import HttpLimits, RequestPlan, ResponseStyle
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.api.server import HttpServer, listen
 from meshd.api.sse import SSE_HEADERS, frame
@@ -35,6 +35,9 @@ class Echo:
     entered: trio.Event = field(default_factory=trio.Event)
     cancelled: trio.Event = field(default_factory=trio.Event)
     release: trio.Event = field(default_factory=trio.Event)
+
+    def style(self, head: Request) -> ResponseStyle:
+        return ResponseStyle()
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         if head.path == "/refuse":

@@ -13,7 +13,20 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export
-from tests.rooms import FLAGS, HALVES, MODEL, PATIENCE_S, PROMPT, ended, expected, noise, streamed, until
+from tests.rooms import (
+    FLAGS,
+    HALVES,
+    LAYERS,
+    MODEL,
+    PATIENCE_S,
+    PROMPT,
+    chat_ids,
+    ended,
+    expected,
+    noise,
+    streamed,
+    until,
+)
 
 pytestmark = pytest.mark.daemon
 
@@ -147,3 +160,22 @@ def test_a_released_state_folder_opens_whole(tmp_path):
         events = {event["ev"]: event for event in node.events()}
     assert events["stage"]["why"] == "resume"
     assert "unproven" not in events
+
+
+def test_dialects_are_translated_before_a_released_entry_gets_them(released):
+    hi = [{"role": "user", "content": "hi"}]
+    text = bytes(expected(chat_ids(("user", "hi")), 8)).decode()
+    with LocalRoom(MODEL, common=FLAGS) as room:
+        with code_from(released):
+            room.add("old", "--layers", f"0..{LAYERS}")
+        url = room.add("new", "--capacity-mb", "0").url
+        room.wait(nodes=2, timeout_s=PATIENCE_S)
+        httpx.post(f"{url}/admin/drain").raise_for_status()  # a draining node forwards every request
+        counted = httpx.post(f"{url}/v1/messages/count_tokens", json={"messages": hi})
+        assert (counted.status_code, "upgrade" in counted.text) == (503, True)
+        message = httpx.post(f"{url}/messages", json={"messages": hi, "max_tokens": 8, "temperature": 0})
+        assert message.json()["content"][0]["text"] == text
+        response = httpx.post(f"{url}/responses", json={"input": hi, "max_output_tokens": 8, "temperature": 0})
+        assert response.json()["output"][0]["content"][0]["text"] == text
+        lines = httpx.post(f"{url}/api/chat", json={"messages": hi, "options": {"num_predict": 8, "temperature": 0}})
+        assert "".join(json.loads(line)["message"]["content"] for line in lines.iter_lines()) == text

@@ -1,0 +1,193 @@
+"""Anthropic's Messages API: ``/v1/messages`` and its ``count_tokens``. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
+from meshd.api.dialects.request import (
+    Translation,
+    copied,
+    function_tool,
+    invalid,
+    mapping,
+    objects,
+    plain_text,
+    present,
+    refuse,
+    required,
+    schema_format,
+    streaming,
+    system_message,
+    tool_call,
+    unsupported,
+)
+from meshd.api.fields import Fields
+from meshd.api.sse import ErrorFormat
+from meshd.errors import UnsupportedParameter
+
+_ERROR_TYPES: Final = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    503: "overloaded_error",
+    504: "timeout_error",
+}
+_STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
+_DELTAS: Final = {
+    "text": ("text_delta", "text"),
+    "reasoning": ("thinking_delta", "thinking"),
+    "call": ("input_json_delta", "partial_json"),
+}
+
+
+def _error(error: Json, status: int) -> Json:
+    kind = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
+    # Agents shorten their history when they find Anthropic's wording.
+    prefix = "prompt is too long: " if error.get("code") == "context_length_exceeded" else ""
+    return {"type": "error", "error": {"type": kind, "message": f"{prefix}{error.get('message')}"}}
+
+
+ERRORS: Final = ErrorFormat(_error, lambda error, status: named_event(_error(error, status)))
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
+    """Translate ``POST /v1/messages``. Raises CallerError."""
+    body = read_prompt(fields) | copied(fields, "max_tokens", "temperature", "top_p", "top_k", "seed")
+    if body["messages"][-1]["role"] == "assistant":
+        raise UnsupportedParameter("messages must end with a user turn: prefill is not supported", param="messages")
+    body |= present(stop=fields.get("stop_sequences")) | streaming(fields.flag("stream"))
+    names = {"stop": "stop_sequences"}
+    for parent, name in ((fields, "output_format"), (fields.object("output_config"), "format")):
+        if parent.given(name):
+            required(parent.object(name), "type", "json_schema")
+            body["response_format"] = schema_format(parent.object(name), "schema")
+            names["response_format"] = parent.param(name)
+    return Translation(body, MessageEncoder(stamp), names)
+
+
+def read_prompt(fields: Fields) -> Json:
+    """Translate the fields that decide the prompt, which is all that ``count_tokens`` needs. Raises CallerError."""
+    refuse(fields, "the client has to run its tools", "mcp_servers", "container")
+    turns = [message for turn in objects(fields, "messages") for message in _turn(turn)]
+    if not turns:
+        raise invalid(fields, "messages", "a list of at least one message")
+    return (
+        copied(fields, "model", "chat_template_kwargs")
+        | _tool_choice(fields)
+        | present(
+            messages=[*system_message(plain_text(fields, "system", "text")), *turns],
+            tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
+            thinking=mapping(fields, "thinking"),
+            reasoning_effort=fields.object("output_config").text("effort") or None,
+        )
+    )
+
+
+def _turn(turn: Fields) -> list[Json]:
+    """Return a turn's messages: one for each tool result, then the rest."""
+    role = required(turn, "role", "user", "assistant", "system")
+    if isinstance(turn.get("content"), str):
+        return [{"role": role, "content": turn.text("content")}]
+    if not isinstance(turn.get("content"), list):
+        raise invalid(turn, "content", "a string or a list of blocks")
+    texts, thoughts, calls, results = [], [], [], []
+    for block in objects(turn, "content"):
+        match role, block.get("type"):
+            case _, "text":
+                texts.append(block.text("text"))
+            case "assistant", "thinking" | "redacted_thinking":
+                thoughts.append(block.text("thinking"))
+            case "assistant", "tool_use":
+                calls.append(tool_call(required(block, "id"), required(block, "name"), mapping(block, "input") or {}))
+            case "user", "tool_result":
+                content = ("Error: " if block.flag("is_error") else "") + plain_text(block, "content", "text")
+                results.append({"role": "tool", "tool_call_id": required(block, "tool_use_id"), "content": content})
+            case _:
+                raise unsupported(block, "type", "send text, a user's tool_result, an assistant's thinking or tool_use")
+    if results and not texts:
+        return results
+    more = present(reasoning_content="".join(thoughts) or None, tool_calls=calls or None)
+    return [*results, {"role": role, "content": "\n\n".join(texts), **more}]
+
+
+def _tool(tool: Fields) -> Json:
+    if tool.get("type") not in (None, "custom"):
+        raise unsupported(tool, "type", "a tool needs its own input_schema")
+    return function_tool(required(tool, "name"), tool, mapping(tool, "input_schema"))
+
+
+def _tool_choice(fields: Fields) -> Json:
+    if not fields.given("tool_choice"):
+        return {}
+    choice = fields.object("tool_choice")
+    kind = required(choice, "type", "auto", "any", "tool", "none")
+    serial = {"parallel_tool_calls": False} if choice.flag("disable_parallel_tool_use") else {}
+    if kind == "tool":
+        return {"tool_choice": {"type": "function", "function": {"name": required(choice, "name")}}, **serial}
+    return {"tool_choice": "required" if kind == "any" else kind, **serial}
+
+
+# --- answers ----------------------------------------------------------------------------------------------------------
+
+
+class MessageEncoder(ReplyEncoder):
+    """Encodes a ``message``. A stream has its usage in ``message_delta``, since the entry sends it last."""
+
+    def begun(self) -> list[Json]:
+        return [{"type": "message_start", "message": self.document()}]
+
+    def keep_alive(self) -> Json:
+        return {"type": "ping"}
+
+    def opened(self, block: ReplyBlock) -> list[Json]:
+        return [{"type": "content_block_start", "index": block.index, "content_block": _content(block)}]
+
+    def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
+        kind, name = _DELTAS[block.kind]
+        return [{"type": "content_block_delta", "index": block.index, "delta": {"type": kind, name: piece}}]
+
+    def closed(self, block: ReplyBlock) -> list[Json]:
+        return [{"type": "content_block_stop", "index": block.index}]
+
+    def ended(self) -> list[Json]:
+        return [{"type": "message_delta", "delta": self._stop(), "usage": self._usage()}, {"type": "message_stop"}]
+
+    def failed(self, error: Json, status: int) -> list[Json]:
+        return [_error(error, status)]
+
+    def document(self) -> Json:
+        return {
+            "id": f"msg_{self.stamp.id}",
+            "type": "message",
+            "role": "assistant",
+            "model": self.stamp.model,
+            "content": [_content(block) for block in self.blocks],
+            **self._stop(),
+            "usage": self._usage(),
+        }
+
+    def _stop(self) -> Json:
+        reason = _STOP_REASONS.get(self.finish_reason, "stop_sequence" if self.stop_string else "end_turn")
+        return {"stop_reason": reason if self.finish_reason else None, "stop_sequence": self.stop_string}
+
+    def _usage(self) -> Json:
+        cached = self.usage.prompt_tokens_details.cached_tokens
+        return {
+            "input_tokens": self.usage.prompt_tokens - cached,  # Anthropic's three counts add up to the prompt
+            "cache_creation_input_tokens": 0,
+            "cache_read_input_tokens": cached,
+            "output_tokens": self.usage.completion_tokens,
+        }
+
+
+def _content(block: ReplyBlock) -> Json:
+    if block.kind == "call":
+        return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": block.arguments() or {}}
+    if block.kind == "reasoning":
+        return {"type": "thinking", "thinking": block.text, "signature": ""}
+    return {"type": "text", "text": block.text}

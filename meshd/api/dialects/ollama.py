@@ -1,0 +1,204 @@
+"""Ollama's ``/api/chat`` and ``/api/generate``. A stream is one JSON object a line (NDJSON). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
+from meshd.api.dialects.request import (
+    Translation,
+    copied,
+    function_tool,
+    invalid,
+    mapping,
+    objects,
+    present,
+    refuse,
+    required,
+    schema_format,
+    streaming,
+    system_message,
+    tool_call,
+)
+from meshd.api.fields import Fields
+from meshd.api.message import dump_json
+from meshd.api.parameters import MAX_TOKENS
+from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
+
+API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
+
+_MAX_CALLS: Final = 128  # in one turn; each result searches them
+_OPTIONS: Final = {  # a chat completion's name: Ollama's name
+    **{name: name for name in ("temperature", "top_p", "top_k", "min_p", "seed", "stop")},
+    **{name: name for name in ("presence_penalty", "frequency_penalty")},
+    "repetition_penalty": "repeat_penalty",
+    "max_tokens": "num_predict",
+}
+_NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {"response_format": "format"}
+
+
+def _error(error: Json, _status: int) -> Json:
+    return {"error": str(error.get("message"))}
+
+
+ERRORS: Final = ErrorFormat(_error, lambda error, status: dump_json(_error(error, status)) + b"\n")
+
+
+def timestamp(unix_s: float) -> str:
+    """Return a time in the format of RFC 3339."""
+    return datetime.fromtimestamp(unix_s, UTC).isoformat().replace("+00:00", "Z")
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+# A request without messages or prompt asks Ollama to load or unload a model. It gets a finished document and changes nothing.
+
+
+def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
+    """Translate ``POST /api/chat``. Raises CallerError."""
+    encoder = LineEncoder(stamp, chat=True)
+    functions = [tool.object("function") for tool in objects(fields, "tools")]
+    tools = [function_tool(required(each, "name"), each, mapping(each, "parameters")) for each in functions]
+    body = _settings(fields) | present(messages=_messages(objects(fields, "messages")), tools=tools or None)
+    return Translation(body, encoder, _NAMES) if body["messages"] else encoder.loaded()
+
+
+def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
+    """Translate ``POST /api/generate``; a ``raw`` one becomes a text completion. Raises CallerError."""
+    refuse(fields, "only text is", "images")
+    refuse(fields, "format the prompt yourself and set raw", "template", "suffix")
+    refuse(fields, "send the conversation to /api/chat", "context")
+    encoder = LineEncoder(stamp, chat=False)
+    body, prompt = _settings(fields), fields.text("prompt")
+    if not prompt:
+        return encoder.loaded()
+    if fields.flag("raw"):
+        refuse(fields, "leave out raw, or use /v1/completions", "logprobs")
+        body.pop("logprobs", None)
+        return Translation(body | {"prompt": prompt}, encoder, _NAMES)
+    messages = [*system_message(fields.text("system")), {"role": "user", "content": prompt}]
+    return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
+
+
+def _settings(fields: Fields) -> Json:
+    options = fields.object("options")
+    body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
+    limit = options.integer("num_predict", -1, -2, MAX_TOKENS)
+    body["max_tokens"] = limit if limit > 0 else MAX_TOKENS
+    # The entry lists those of the other options that would have changed the answer.
+    others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
+    if not isinstance(fields.get("think"), bool | str | None):
+        raise invalid(fields, "think", "true, false or an effort")
+    if fields.get("format") == "json":
+        body["response_format"] = {"type": "json_object"}
+    elif fields.get("format") not in (None, ""):
+        body["response_format"] = schema_format(fields, "format")
+    body |= copied(fields, "model", "think", "logprobs", "top_logprobs")
+    return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
+
+
+def _messages(turns: Sequence[Fields]) -> list[Json]:
+    """Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool."""
+    messages = []
+    unanswered: dict[str, str] = {}  # id: tool
+    for number, turn in enumerate(turns):
+        refuse(turn, "only text is", "images")
+        role = required(turn, "role", "system", "user", "assistant", "tool")
+        message = present(role=role, content=turn.text("content"), reasoning_content=turn.text("thinking") or None)
+        made = objects(turn, "tool_calls", _MAX_CALLS)
+        if calls := [_call(call, f"c{number:04}{at:04}") for at, call in enumerate(made)]:
+            message["tool_calls"] = calls
+            unanswered = {call["id"]: call["function"]["name"] for call in calls}
+        if role == "tool":
+            tool, first = turn.text("tool_name"), next(iter(unanswered), f"r{number:08}")
+            match = next((call_id for call_id, name in unanswered.items() if name == tool), first)
+            message["tool_call_id"] = turn.text("tool_call_id") or match
+            unanswered.pop(message["tool_call_id"], None)
+        messages.append(message)
+    return messages
+
+
+def _call(call: Fields, default_id: str) -> Json:
+    function = call.object("function")
+    return tool_call(call.text("id") or default_id, required(function, "name"), mapping(function, "arguments") or {})
+
+
+# --- answers ----------------------------------------------------------------------------------------------------------
+
+
+class LineEncoder(ReplyEncoder):
+    """Encodes Ollama's answers. A tool call is sent whole, and left out if it was cut off."""
+
+    HEADERS = NDJSON_HEADERS
+
+    def __init__(self, stamp: ReplyStamp, *, chat: bool) -> None:
+        super().__init__(stamp)
+        self._chat = chat
+
+    def frame(self, event: Json) -> bytes:
+        return dump_json(event) + b"\n"
+
+    def loaded(self) -> Json:
+        """Return the answer to a request without a prompt."""
+        return self._line() | {"done": True, "done_reason": "load"}
+
+    def begun(self) -> list[Json]:
+        return []
+
+    def keep_alive(self) -> Json:
+        return self._line()
+
+    def opened(self, _block: ReplyBlock) -> list[Json]:
+        return []
+
+    def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
+        if block.kind == "call":
+            return [self._line()]  # the entry sends no keep-alives while it streams long arguments
+        line = self._line(text=piece) if block.kind == "text" else self._line(thinking=piece)
+        return [line | present(logprobs=self.new_logprobs() or None)]
+
+    def closed(self, block: ReplyBlock) -> list[Json]:
+        return [self._line(calls=calls)] if (calls := _calls([block])) else []
+
+    def ended(self) -> list[Json]:
+        return [self._line() | self._summary(self.new_logprobs())]
+
+    def failed(self, error: Json, status: int) -> list[Json]:
+        return [_error(error, status)]
+
+    def document(self) -> Json:
+        text = "".join(block.text for block in self.blocks if block.kind == "text")
+        thinking = "".join(block.text for block in self.blocks if block.kind == "reasoning")
+        return self._line(text, thinking, _calls(self.blocks)) | self._summary(self.logprobs)
+
+    def _line(self, text: str = "", thinking: str = "", calls: Sequence[Json] = ()) -> Json:
+        more = present(thinking=thinking or None, tool_calls=calls or None)
+        said = {"message": {"role": "assistant", "content": text, **more}} if self._chat else {"response": text, **more}
+        created_at = timestamp(self.stamp.created + self.total_s)
+        return {"model": self.stamp.model, "created_at": created_at, **said, "done": False}
+
+    def _summary(self, logprobs: list[Json]) -> Json:
+        return present(
+            done=True,
+            done_reason="length" if self.finish_reason == "length" else "stop",
+            total_duration=_nanoseconds(self.total_s),
+            load_duration=0,
+            prompt_eval_count=self.usage.prompt_tokens,
+            prompt_eval_duration=_nanoseconds(self.first_s),
+            eval_count=self.usage.completion_tokens,
+            eval_duration=_nanoseconds(self.total_s - self.first_s),
+            logprobs=logprobs or None,
+        )
+
+
+def _calls(blocks: Sequence[ReplyBlock]) -> list[Json]:
+    return [
+        {"id": block.call_id, "function": {"name": block.name, "arguments": arguments}}
+        for block in blocks
+        if block.kind == "call" and (arguments := block.arguments()) is not None
+    ]
+
+
+def _nanoseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1e9))  # clients divide by it

@@ -1,0 +1,232 @@
+"""Decoding of a chat completion, whole or streamed, and the base class of the dialects' encoders. Pure.
+
+The bytes may come from another node, so they are untrusted. A whole answer is handled as a stream of one chunk.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from meshd.api.message import Headers, dump_json
+from meshd.api.sse import SSE_HEADERS
+from meshd.errors import BadFrame
+from meshd.vocabulary import MB
+
+Json = dict[str, Any]
+_Shape = TypeVar("_Shape")
+_Count = Annotated[int, Meta(ge=0, le=2**32)]
+
+MAX_REPLY_BYTES: Final = 64 * MB  # a stream of about 200,000 tokens
+
+
+class _Function(Struct, frozen=True):
+    name: str | None = None
+    arguments: str | None = None
+
+
+class _Call(Struct, frozen=True):
+    function: _Function
+    id: str | None = None
+
+
+class _Delta(Struct, frozen=True):
+    content: str | None = None
+    reasoning_content: str | None = None
+    tool_calls: list[_Call] | None = None
+
+
+class _Logprobs(Struct, frozen=True):
+    content: list[Json] | None = None
+
+
+class _Choice(Struct, frozen=True):
+    delta: _Delta | None = None
+    message: _Delta | None = None
+    text: str | None = None
+    logprobs: _Logprobs | None = None
+    finish_reason: str | None = None
+    stop_reason: str | None = None  # the stop string that ended the answer
+
+
+class _PromptDetails(Struct, frozen=True):
+    cached_tokens: _Count = 0
+
+
+class _Usage(Struct, frozen=True):
+    prompt_tokens: _Count = 0
+    completion_tokens: _Count = 0
+    prompt_tokens_details: _PromptDetails = _PromptDetails()
+
+
+class Completion(Struct, frozen=True):
+    """A whole answer, a chunk of a stream, or an error."""
+
+    choices: Annotated[tuple[_Choice, ...], Meta(max_length=1)] = ()
+    usage: _Usage | None = None
+    error: Json | None = None
+
+
+def json_untrusted(data: bytes, shape: type[_Shape]) -> _Shape:
+    """Decode an entry's document. Raises BadFrame."""
+    if len(data) > MAX_REPLY_BYTES:
+        raise BadFrame(f"an entry's answer exceeds {MAX_REPLY_BYTES} bytes")
+    try:
+        return msgspec.json.decode(data, type=shape)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadFrame(f"an entry's answer is malformed: {error}") from None
+
+
+class EventSplitter:
+    """Splits a stream into server-sent events. Its limit also bounds what an encoder accumulates."""
+
+    def __init__(self) -> None:
+        self._rest = b""
+        self._size = 0
+
+    def feed_untrusted(self, data: bytes) -> list[bytes]:
+        """Return the events that ``data`` completes, without ``data: ``. Raises BadFrame."""
+        self._size += len(data)
+        if self._size > MAX_REPLY_BYTES:
+            raise BadFrame(f"an entry's answer exceeds {MAX_REPLY_BYTES} bytes")
+        *events, self._rest = (self._rest + data).split(b"\n\n")
+        return [event.removeprefix(b"data: ") for event in events]
+
+
+@dataclass(slots=True)
+class ReplyBlock:
+    """A run of text or of reasoning, or one tool call, whose text is its arguments."""
+
+    kind: Literal["text", "reasoning", "call"]
+    index: int
+    call_id: str = ""
+    name: str = ""
+    pieces: list[str] = field(default_factory=list)
+
+    @property
+    def text(self) -> str:
+        return "".join(self.pieces)
+
+    def arguments(self) -> Json | None:
+        """Return a call's arguments; None if they are cut off or no object."""
+        try:
+            return json_untrusted(self.text.encode() or b"{}", dict[str, Any])
+        except BadFrame:
+            return None
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyStamp:
+    """What identifies an answer before its first token: a random id, the Unix time and the model's name."""
+
+    id: str
+    created: float
+    model: str
+
+
+def named_event(event: Json) -> bytes:
+    """Return a server-sent event that is named after its ``type``."""
+    return b"event: %b\ndata: %b\n\n" % (event["type"].encode(), dump_json(event))
+
+
+class ReplyEncoder(ABC):
+    """Collects an answer as blocks. A dialect turns each step into events, and the result into a document."""
+
+    HEADERS: ClassVar[Headers] = SSE_HEADERS
+
+    def __init__(self, stamp: ReplyStamp) -> None:
+        self.stamp = stamp
+        self.blocks: list[ReplyBlock] = []
+        self.logprobs: list[Json] = []
+        self.usage = _Usage()
+        self.finish_reason = ""
+        self.stop_string: str | None = None
+        self.first_s = 0.0  # from the request to the first token
+        self.total_s = 0.0
+        self._sent_logprobs = 0
+
+    def feed(self, chunk: Completion, elapsed_s: float) -> list[Json]:
+        """Take a chunk and return its events. Raises BadFrame."""
+        self.first_s, self.total_s = self.first_s or elapsed_s, elapsed_s
+        self.usage = chunk.usage or self.usage
+        return [event for choice in chunk.choices for event in self._choice(choice)]
+
+    def _choice(self, choice: _Choice) -> Iterator[Json]:
+        delta = choice.delta or choice.message or _Delta(choice.text)
+        if choice.logprobs is not None:
+            self.logprobs += choice.logprobs.content or []
+        yield from self._extend("reasoning", delta.reasoning_content)
+        yield from self._extend("text", delta.content)
+        for call in delta.tool_calls or ():
+            if call.function.name:
+                yield from self._open(ReplyBlock("call", len(self.blocks), call.id or "", call.function.name))
+            yield from self._extend("call", call.function.arguments)
+        if choice.finish_reason:
+            self.finish_reason, self.stop_string = choice.finish_reason, choice.stop_reason
+
+    def _extend(self, kind: Literal["text", "reasoning", "call"], piece: str | None) -> Iterator[Json]:
+        if not piece:
+            return
+        if not self.blocks or self.blocks[-1].kind != kind:
+            if kind == "call":
+                raise BadFrame("an entry sent arguments outside a tool call")
+            yield from self._open(ReplyBlock(kind, len(self.blocks)))
+        self.blocks[-1].pieces.append(piece)
+        yield from self.extended(self.blocks[-1], piece)
+
+    def _open(self, block: ReplyBlock) -> Iterator[Json]:
+        if self.blocks:
+            yield from self.closed(self.blocks[-1])
+        self.blocks.append(block)
+        yield from self.opened(block)
+
+    def finish(self) -> list[Json]:
+        """Return the last events. An answer without any block gets an empty text, since clients index the first block."""
+        empty = [] if self.blocks else list(self._open(ReplyBlock("text", 0)))
+        return [*empty, *self.closed(self.blocks[-1]), *self.ended()]
+
+    def new_logprobs(self) -> list[Json]:
+        """Return the log probabilities that arrived since the previous call."""
+        start, self._sent_logprobs = self._sent_logprobs, len(self.logprobs)
+        return self.logprobs[start:]
+
+    def frame(self, event: Json) -> bytes:
+        """Return an event's bytes."""
+        return named_event(event)
+
+    @abstractmethod
+    def begun(self) -> list[Json]:
+        """Return the events that start a stream."""
+
+    @abstractmethod
+    def keep_alive(self) -> Json:
+        """Return an event that adds nothing to the answer."""
+
+    @abstractmethod
+    def opened(self, block: ReplyBlock) -> list[Json]:
+        """Return the events for a new, empty block."""
+
+    @abstractmethod
+    def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
+        """Return the events for a block's next piece."""
+
+    @abstractmethod
+    def closed(self, block: ReplyBlock) -> list[Json]:
+        """Return the events for a complete block."""
+
+    @abstractmethod
+    def ended(self) -> list[Json]:
+        """Return the events that end a stream."""
+
+    @abstractmethod
+    def failed(self, error: Json, status: int) -> list[Json]:
+        """Return the events that end a stream with an error."""
+
+    @abstractmethod
+    def document(self) -> Json:
+        """Return the whole answer."""

@@ -1,0 +1,123 @@
+"""Builders for the chat completion request that a dialect's request becomes. Pure.
+
+Errors are CallerError and name the field as the client spelled it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from meshd.api.dialects.reply import Json, ReplyEncoder
+from meshd.api.fields import Fields, shown
+from meshd.errors import CallerError, UnsupportedParameter
+
+MAX_ITEMS: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Translation:
+    """A translated request, and the encoder for its answer.
+
+    ``names`` maps fields of ``body`` to the client's names, for error messages. ``ignored`` goes into ``X-Mesh-Ignored``.
+    """
+
+    body: Json
+    encoder: ReplyEncoder
+    names: Mapping[str, str] = field(default_factory=dict)
+    ignored: tuple[str, ...] = ()
+
+
+def present(**values: Any) -> Json:
+    """Return the values that are not None."""
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def copied(fields: Fields, *names: str) -> Json:
+    """Return fields that have the same name and meaning in a chat completion, which validates them."""
+    return {name: fields.get(name) for name in names if fields.given(name)}
+
+
+def invalid(fields: Fields, name: str, expected: str) -> CallerError:
+    """Return the error for a field that is not ``expected``."""
+    param = fields.param(name)
+    return CallerError(f"{param} must be {expected}, not {shown(fields.get(name))}", param=param)
+
+
+def unsupported(fields: Fields, name: str, advice: str) -> UnsupportedParameter:
+    """Return the error for a value that a room cannot honour."""
+    param = fields.param(name)
+    return UnsupportedParameter(f"{param} = {shown(fields.get(name))} is not supported here: {advice}", param=param)
+
+
+def refuse(fields: Fields, advice: str, *names: str) -> None:
+    """Raise UnsupportedParameter if one of the fields is set and not empty."""
+    for name in names:
+        if fields.get(name):
+            raise unsupported(fields, name, advice)
+
+
+def required(fields: Fields, name: str, *options: str) -> str:
+    """Return a non-empty string, which must be one of ``options`` if there are any."""
+    value = fields.text(name)
+    if not value or (options and value not in options):
+        raise invalid(fields, name, " or ".join(options) or "a non-empty string")
+    return value
+
+
+def mapping(fields: Fields, name: str) -> Json | None:
+    """Return a nested object as it is; None when absent."""
+    value = fields.get(name)
+    if value is None or isinstance(value, dict):
+        return value
+    raise invalid(fields, name, "an object")
+
+
+def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
+    """Return a list of objects; empty when absent."""
+    items = fields.get(name) if fields.given(name) else []
+    if not isinstance(items, list) or len(items) > most or not all(isinstance(item, dict) for item in items):
+        raise invalid(fields, name, f"a list of at most {most} objects")
+    return [Fields(item, f"{fields.param(name)}[{index}].") for index, item in enumerate(items)]
+
+
+def plain_text(fields: Fields, name: str, *kinds: str) -> str:
+    """Return a string, or a list of text blocks of the given types as paragraphs."""
+    if not isinstance(fields.get(name), list):
+        return fields.text(name)
+    blocks = objects(fields, name)
+    for block in blocks:
+        if block.get("type") not in kinds:
+            raise unsupported(block, "type", "only text is")
+    return "\n\n".join(block.text("text") for block in blocks)
+
+
+def system_message(text: str) -> list[Json]:
+    """Return the system message, or none for an empty text."""
+    return [{"role": "system", "content": text}] if text else []
+
+
+def function_tool(name: str, tool: Fields, parameters: Json | None) -> Json:
+    """Return an entry of ``tools``."""
+    described = present(description=tool.text("description") or None, parameters=parameters)
+    return {"type": "function", "function": {"name": name, **described, **present(strict=tool.flag("strict") or None)}}
+
+
+def tool_call(call_id: str, name: str, arguments: Json | str) -> Json:
+    """Return an entry of an assistant message's ``tool_calls``."""
+    text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": text}}
+
+
+def schema_format(fields: Fields, name: str) -> Json:
+    """Return the ``response_format`` for the JSON schema in a field."""
+    if not isinstance(fields.get(name), dict):
+        raise invalid(fields, name, "a JSON schema")
+    return {"type": "json_schema", "json_schema": {"name": "answer", "schema": fields.get(name)}}
+
+
+def streaming(stream: bool) -> Json:
+    """Return the fields that request a stream. Every dialect ends its stream with the usage."""
+    return {"stream": True, "stream_options": {"include_usage": True}} if stream else {}

@@ -1,0 +1,303 @@
+"""OpenAI's Responses API, stateless: ``/v1/responses``. Pure.
+
+Every tool becomes a function. A ``custom`` tool takes one string, ``input``. A tool in a namespace is named ``NAMESPACE__NAME``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import count, groupby
+from typing import Final
+
+from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
+from meshd.api.dialects.request import (
+    Translation,
+    copied,
+    function_tool,
+    invalid,
+    mapping,
+    objects,
+    plain_text,
+    present,
+    refuse,
+    required,
+    schema_format,
+    streaming,
+    system_message,
+    tool_call,
+    unsupported,
+)
+from meshd.api.fields import Fields
+from meshd.api.sse import OPENAI_ERRORS, ErrorFormat
+
+_NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
+_TEXTS: Final = ("input_text", "output_text", "text")
+_STATELESS: Final = "nothing is stored, so send the whole conversation as input"
+_ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+_ECHOED: Final[Json] = {  # fields of the request that the response repeats, with their defaults
+    **dict.fromkeys(("instructions", "max_output_tokens", "reasoning", "temperature", "top_p")),
+    "metadata": {},
+    "parallel_tool_calls": True,
+    "text": {"format": {"type": "text"}},
+    "tool_choice": "auto",
+    "tools": [],
+}
+
+
+def _error_event(error: Json, status: int) -> Json:
+    """Some clients read the error's fields at the top level, others under ``error``."""
+    return {**error, "type": "error", "error": {**error, "status": status}}
+
+
+ERRORS: Final = ErrorFormat(OPENAI_ERRORS.document, lambda error, status: named_event(_error_event(error, status)))
+
+
+@dataclass(frozen=True, slots=True)
+class _Tool:
+    """A tool as the client knows it."""
+
+    name: str
+    namespace: str = ""
+    custom: bool = False
+
+    @property
+    def function(self) -> str:
+        return f"{self.namespace}__{self.name}" if self.namespace else self.name
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
+    """Translate ``POST /v1/responses``. Raises CallerError."""
+    refuse(fields, _STATELESS, "previous_response_id", "conversation", "prompt", "background")
+    tools, ignored = _tools(fields)
+    choice, allowed = _tool_choice(fields)
+    logprobs = "message.output_text.logprobs" in fields.strings("include", 64) or bool(fields.get("top_logprobs"))
+    body = copied(fields, "model", "temperature", "top_p", "top_k", "seed", "top_logprobs", "parallel_tool_calls")
+    body |= copied(fields, "chat_template_kwargs") | streaming(fields.flag("stream"))
+    body |= present(
+        messages=[*system_message(fields.text("instructions")), *_input(fields)],
+        max_tokens=fields.get("max_output_tokens"),
+        tools=[function for tool, function in tools if allowed is None or tool.function in allowed] or None,
+        tool_choice=choice,
+        reasoning=mapping(fields, "reasoning"),
+        response_format=_format(fields.object("text").object("format")),
+        logprobs=logprobs or None,
+    )
+    if fields.choice("truncation", ("auto", "disabled")) == "auto":
+        ignored.append("truncation")
+    encoder = ResponseEncoder(stamp, _ECHOED | copied(fields, *_ECHOED), {tool.function: tool for tool, _ in tools})
+    return Translation(body, encoder, _NAMES, tuple(ignored))
+
+
+def _input(fields: Fields) -> list[Json]:
+    if isinstance(fields.get("input"), str):
+        return [{"role": "user", "content": fields.text("input")}]
+    messages: list[Json] = []
+    for role, run in groupby(map(_item, objects(fields, "input")), key=lambda message: message["role"]):
+        items = list(run)
+        messages += [_assistant_turn(items)] if role == "assistant" else items
+    if not messages:
+        raise invalid(fields, "input", "a string or a list of at least one item")
+    return messages
+
+
+def _assistant_turn(items: list[Json]) -> Json:
+    """Join a turn's reasoning, text and calls, which are separate items."""
+    return present(
+        role="assistant",
+        content="\n\n".join(item["content"] for item in items if item["content"]),
+        reasoning_content="".join(item.get("reasoning_content", "") for item in items) or None,
+        tool_calls=[call for item in items for call in item.get("tool_calls", ())] or None,
+    )
+
+
+def _item(item: Fields) -> Json:
+    match kind := item.text("type", "message"):
+        case "message":
+            role = required(item, "role", "user", "assistant", "system", "developer")
+            return {"role": role, "content": plain_text(item, "content", *_TEXTS)}
+        case "reasoning":
+            thought = plain_text(item, "content", "reasoning_text", "text") or plain_text(
+                item, "summary", "summary_text"
+            )
+            return {"role": "assistant", "content": "", "reasoning_content": thought}
+        case "function_call" | "custom_tool_call":
+            arguments = item.text("arguments") if kind == "function_call" else {"input": item.text("input")}
+            call = tool_call(required(item, "call_id"), _function_name(item), arguments or "{}")
+            return {"role": "assistant", "content": "", "tool_calls": [call]}
+        case "function_call_output" | "custom_tool_call_output":
+            output = plain_text(item, "output", *_TEXTS)
+            return {"role": "tool", "tool_call_id": required(item, "call_id"), "content": output}
+    raise unsupported(item, "type", _STATELESS if kind == "item_reference" else "send messages, reasoning and calls")
+
+
+def _function_name(fields: Fields) -> str:
+    return _Tool(required(fields, "name"), fields.text("namespace")).function
+
+
+def _tools(fields: Fields) -> tuple[list[tuple[_Tool, Json]], list[str]]:
+    """Return the tools with their functions, and what is ignored. Codex offers web search by default, so that is no error."""
+    tools, ignored = [], []
+    for entry in objects(fields, "tools"):
+        if entry.text("type").startswith("web_search"):
+            ignored = ["tools.web_search"]
+        elif entry.text("type") == "namespace":
+            tools += [_tool(inner, required(entry, "name")) for inner in objects(entry, "tools")]
+        else:
+            tools.append(_tool(entry, ""))
+    return tools, ignored
+
+
+def _tool(entry: Fields, namespace: str) -> tuple[_Tool, Json]:
+    if entry.get("type") not in ("function", "custom"):
+        raise unsupported(entry, "type", "only function, custom and namespace are")
+    tool = _Tool(required(entry, "name"), namespace, entry.get("type") == "custom")
+    if grammar := entry.object("format").text("definition"):
+        entry = entry.replaced({"description": f"{entry.text('description')}\nThe grammar of input:\n{grammar}"})
+    return tool, function_tool(tool.function, entry, _ONE_STRING if tool.custom else mapping(entry, "parameters"))
+
+
+def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:
+    """Return ``tool_choice``, and the functions that may be called (None: all)."""
+    if not isinstance(fields.get("tool_choice"), dict):
+        return fields.choice("tool_choice", ("none", "auto", "required")), None
+    choice = fields.object("tool_choice")
+    if required(choice, "type", "function", "custom", "allowed_tools") == "allowed_tools":
+        return choice.choice("mode", ("auto", "required")), set(map(_function_name, objects(choice, "tools")))
+    return {"type": "function", "function": {"name": _function_name(choice)}}, None
+
+
+def _format(wanted: Fields) -> Json | None:
+    kind = wanted.choice("type", ("text", "json_object", "json_schema"))
+    if kind == "json_schema":
+        return schema_format(wanted, "schema")
+    return {"type": kind} if kind == "json_object" else None
+
+
+# --- answers ----------------------------------------------------------------------------------------------------------
+
+
+class ResponseEncoder(ReplyEncoder):
+    """Encodes a ``response``, with an output item for each block."""
+
+    def __init__(self, stamp: ReplyStamp, echoed: Json, tools: Mapping[str, _Tool]) -> None:
+        super().__init__(stamp)
+        self._echoed = echoed
+        self._tools = tools
+        self._sequence = count()
+
+    def frame(self, event: Json) -> bytes:
+        return named_event({**event, "sequence_number": next(self._sequence)})
+
+    def begun(self) -> list[Json]:
+        return [{"type": "response.created", "response": self.document()}, self.keep_alive()]
+
+    def keep_alive(self) -> Json:
+        """An event instead of a comment, for clients whose idle timeout counts only events."""
+        return {"type": "response.in_progress", "response": self.document()}
+
+    def opened(self, block: ReplyBlock) -> list[Json]:
+        if block.kind == "call":
+            return [self._event("output_item.added", block, item=self._item(block, "in_progress"))]
+        return [
+            self._event("output_item.added", block, item=self._item(block, "in_progress") | {"content": []}),
+            self._event("content_part.added", block, part=self._part(block)),
+        ]
+
+    def extended(self, block: ReplyBlock, piece: str) -> list[Json]:
+        if block.kind == "text":
+            return [self._event("output_text.delta", block, delta=piece, logprobs=self.new_logprobs())]
+        if block.kind == "reasoning":
+            return [self._event("reasoning_text.delta", block, delta=piece)]
+        if self._tool(block).custom:  # its input is known once the JSON around it is complete
+            return [self._event("custom_tool_call_input.delta", block, delta="")]
+        return [self._event("function_call_arguments.delta", block, delta=piece)]
+
+    def closed(self, block: ReplyBlock) -> list[Json]:
+        item = self._item(block, "incomplete" if self.finish_reason == "length" else "completed")
+        if block.kind != "call":
+            part = self._part(block)
+            events = [
+                self._event(f"{part['type']}.done", block, **present(text=block.text, logprobs=part.get("logprobs"))),
+                self._event("content_part.done", block, part=part),
+            ]
+        elif self._tool(block).custom:
+            events = [
+                self._event("custom_tool_call_input.delta", block, delta=item["input"]),
+                self._event("custom_tool_call_input.done", block, input=item["input"]),
+            ]
+        else:
+            events = [self._event("function_call_arguments.done", block, name=item["name"], arguments=block.text)]
+        return [*events, self._event("output_item.done", block, item=item)]
+
+    def ended(self) -> list[Json]:
+        response = self.document()
+        return [{"type": f"response.{response['status']}", "response": response}]
+
+    def failed(self, error: Json, status: int) -> list[Json]:
+        reason = {"code": "server_error" if status >= 500 else error.get("code"), "message": error.get("message")}
+        response = self.document() | {"status": "failed", "error": reason}
+        return [_error_event(error, status), {"type": "response.failed", "response": response}]
+
+    def document(self) -> Json:
+        status = {"": "in_progress", "length": "incomplete"}.get(self.finish_reason, "completed")
+        return {
+            "id": f"resp_{self.stamp.id}",
+            "object": "response",
+            "created_at": int(self.stamp.created),
+            "model": self.stamp.model,
+            "status": status,
+            "error": None,
+            "incomplete_details": {"reason": "max_output_tokens"} if status == "incomplete" else None,
+            "output": [self._item(block, status if block is self.blocks[-1] else "completed") for block in self.blocks],
+            "usage": self._usage() if self.finish_reason else None,
+            "store": False,
+            **self._echoed,
+        }
+
+    def _usage(self) -> Json:
+        usage = self.usage
+        return {
+            "input_tokens": usage.prompt_tokens,
+            "input_tokens_details": {
+                "cached_tokens": usage.prompt_tokens_details.cached_tokens,
+                "cache_write_tokens": 0,
+            },
+            "output_tokens": usage.completion_tokens,
+            "output_tokens_details": {"reasoning_tokens": 0},  # required, but not counted apart
+            "total_tokens": usage.prompt_tokens + usage.completion_tokens,
+        }
+
+    def _event(self, kind: str, block: ReplyBlock, **fields: object) -> Json:
+        event = {"type": f"response.{kind}", "output_index": block.index, **fields}
+        if "item" in fields:
+            return event
+        return event | present(item_id=self._id(block), content_index=None if block.kind == "call" else 0)
+
+    def _id(self, block: ReplyBlock) -> str:
+        prefix = {"text": "msg", "reasoning": "rs", "call": "fc"}[block.kind]
+        return f"{prefix}_{self.stamp.id}{block.index}"
+
+    def _tool(self, block: ReplyBlock) -> _Tool:
+        return self._tools.get(block.name) or _Tool(block.name)
+
+    def _item(self, block: ReplyBlock, status: str) -> Json:
+        item: Json = {"id": self._id(block), "status": status}
+        if block.kind == "text":
+            return item | {"type": "message", "role": "assistant", "content": [self._part(block)]}
+        if block.kind == "reasoning":
+            return item | {"type": "reasoning", "summary": [], "content": [self._part(block)]}
+        tool = self._tool(block)
+        item |= present(call_id=block.call_id, name=tool.name, namespace=tool.namespace or None)
+        if tool.custom:
+            return item | {"type": "custom_tool_call", "input": str((block.arguments() or {}).get("input", block.text))}
+        return item | {"type": "function_call", "arguments": block.text}
+
+    def _part(self, block: ReplyBlock) -> Json:
+        if block.kind == "reasoning":
+            return {"type": "reasoning_text", "text": block.text}
+        logprobs = list(self.logprobs) if block.pieces else []
+        return {"type": "output_text", "text": block.text, "annotations": [], "logprobs": logprobs}

@@ -1,0 +1,183 @@
+"""Runs a translated request through the OpenAI handlers, and translates what they return or stream."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from meshd.api.dialects import anthropic, ollama, responses
+from meshd.api.dialects.reply import Completion, EventSplitter, Json, json_untrusted
+from meshd.api.dialects.request import Translation
+from meshd.api.fields import read_json
+from meshd.api.message import (
+    Handler,
+    HeadedWriter,
+    Headers,
+    Request,
+    Response,
+    Writer,
+    dump_json,
+    error_response,
+    json_response,
+    leaf_error,
+    with_headers,
+)
+from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, is_comment
+from meshd.errors import BadFrame
+
+_ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, "/api/": ollama.ERRORS}
+_FIRST_TOKEN_MS: Final = re.compile(r"ttft;dur=([0-9]{1,9}\.[0-9])")
+_STRING_OR_INFINITY: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")|Infinity')
+_MARKUP: Final = re.compile(r"[<\[]")  # how control tokens begin
+
+
+class _Tokenized(Struct, frozen=True):
+    tokens: list[int]
+
+
+def error_format(path: str) -> ErrorFormat:
+    """Return the error format of the dialect that a path belongs to."""
+    return next((errors for prefix, errors in _ERRORS.items() if path.startswith(prefix)), OPENAI_ERRORS)
+
+
+async def answer(core: Handler, translation: Translation, request: Request, writer: Writer) -> Response | None:
+    """Answer in the client's dialect. ``core`` serves or forwards a request by its path."""
+    body, encoder, began = translation.body, translation.encoder, trio.current_time()
+    ignored = (("X-Mesh-Ignored", ", ".join(translation.ignored)),) if translation.ignored else ()
+    if _MARKUP.search(
+        body.get("prompt", "")
+    ):  # a raw prompt may spell out control tokens; a text completion escapes them
+        wanted = {"model": body.get("model"), "prompt": body["prompt"], "parse_special": True}
+        tokens = await _tokenize(core, wanted, request, writer)
+        if isinstance(tokens, Response):
+            return tokens
+        body = body | {"prompt": tokens}
+    stream = _TranslatingWriter(HeadedWriter(writer, ignored), translation, began)
+    path = "/v1/completions" if "prompt" in body else "/v1/chat/completions"
+    response = await _ask(core, path, body, request, stream)
+    if response is None or writer.started:
+        await stream.end(response)
+        return None
+    if response.status != 200:
+        return _refusal(response, request.path, translation.names)
+    if first := _FIRST_TOKEN_MS.match(dict(response.headers).get("Server-Timing", "")):
+        encoder.first_s = float(first[1]) / 1000
+    encoder.feed(json_untrusted(response.body, Completion), trio.current_time() - began)
+    encoder.finish()
+    return with_headers(replace(response, body=dump_json(encoder.document())), ignored)
+
+
+async def count_tokens(core: Handler, request: Request, writer: Writer) -> Response:
+    """``POST /v1/messages/count_tokens``."""
+    tokens = await _tokenize(core, anthropic.read_prompt(read_json(request.body)), request, writer)
+    return tokens if isinstance(tokens, Response) else json_response({"input_tokens": len(tokens)})
+
+
+async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer) -> list[int] | Response:
+    """Return a prompt's ids, or the refusal in the client's dialect."""
+    response = await _ask(core, "/tokenize", body, request, writer)
+    if response is None:
+        raise BadFrame("an entry answered /tokenize with a stream")
+    if response.status != 200:
+        return _refusal(response, request.path, {})
+    return json_untrusted(response.body, _Tokenized).tokens
+
+
+async def _ask(core: Handler, path: str, body: Json, request: Request, writer: Writer) -> Response | None:
+    """Return the core's response. A local error becomes a response too, like that of another entry."""
+    try:
+        return await core(replace(request, path=path, body=_encoded(body)), writer)
+    except Exception as error:
+        known = leaf_error(error)
+        if known is None:
+            raise
+        return error_response(known)
+
+
+def _encoded(body: Json) -> bytes:
+    """Return JSON that keeps lone surrogates and overflowed numbers, unlike `dump_json`, so the core rejects them by name."""
+    text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
+    if "Infinity" in text:
+        text = _STRING_OR_INFINITY.sub(lambda found: found[1] or "1e999", text)
+    return text.encode("utf-8", "backslashreplace")
+
+
+def _refusal(response: Response, path: str, names: Mapping[str, str]) -> Response:
+    error = _renamed(_error_untrusted(response), names)
+    return replace(response, body=dump_json(error_format(path).document(error, response.status)))
+
+
+def _error_untrusted(response: Response) -> Json:
+    error = json_untrusted(response.body, Completion).error
+    if error is None:
+        raise BadFrame("an entry refused a request without a reason")
+    return error
+
+
+def _renamed(error: Json, names: Mapping[str, str]) -> Json:
+    """Return the error with the client's name for the field at fault, also in the message: some dialects have no ``param``."""
+    param, message = error.get("param"), str(error.get("message"))
+    if not isinstance(param, str):
+        return error
+    name = names.get(re.split(r"[.\[]", param)[0], param)
+    if message.startswith(param):
+        message = name + message.removeprefix(param)
+    return error | {"param": name, "message": message if name in message else f"{name}: {message}"}
+
+
+class _TranslatingWriter:
+    """A `Writer` that takes a chat completion's stream and sends the dialect's."""
+
+    def __init__(self, writer: Writer, translation: Translation, began: float) -> None:
+        self._writer = writer
+        self._encoder = translation.encoder
+        self._names = translation.names
+        self._began = began
+        self._splitter = EventSplitter()
+        self._ended = False
+
+    @property
+    def started(self) -> bool:
+        return self._writer.started
+
+    async def start(self, status: int, headers: Headers) -> None:
+        await self._writer.start(status, tuple((dict(headers) | dict(self._encoder.HEADERS)).items()))
+        await self._send(self._encoder.begun())
+
+    async def send(self, data: bytes) -> None:
+        for event in self._splitter.feed_untrusted(data):
+            if not self._ended:
+                await self._send(self._translate(event))
+
+    async def end(self, refusal: Response | None) -> None:
+        """Send the error that ended the stream, if any. Raises BadFrame for a stream that just broke off."""
+        if self._ended:
+            return
+        if refusal is None:
+            raise BadFrame("an entry's stream ended before its answer")
+        await self._send(self._fail(_error_untrusted(refusal), refusal.status))
+
+    def _translate(self, event: bytes) -> list[Json]:
+        if is_comment(event):
+            return [self._encoder.keep_alive()]
+        if event == b"[DONE]":
+            self._ended = True
+            return self._encoder.finish()
+        chunk = json_untrusted(event, Completion)
+        if chunk.error is None:
+            return self._encoder.feed(chunk, trio.current_time() - self._began)
+        status = chunk.error.get("status")
+        return self._fail(chunk.error, status if isinstance(status, int) else BadFrame.status)
+
+    def _fail(self, error: Json, status: int) -> list[Json]:
+        self._ended = True
+        return self._encoder.failed(_renamed(error, self._names), status)
+
+    async def _send(self, events: Iterable[Json]) -> None:
+        await self._writer.send(b"".join(map(self._encoder.frame, events)))

@@ -1,0 +1,37 @@
+"""``/tokenize`` and ``/detokenize``, with the fields of both vLLM and llama.cpp's server."""
+
+from __future__ import annotations
+
+from meshd.api.body import EntryModel, chat_prompt, refuse_hopeless
+from meshd.api.fields import Fields, token_ids
+from meshd.api.message import Request, Response, Writer, json_response
+from meshd.errors import CallerError
+
+_CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running answers
+
+
+async def tokenize(fields: Fields, own: EntryModel, _request: Request, _writer: Writer) -> Response:
+    """Return the ids of ``messages``, ``prompt`` (vLLM) or ``content`` (llama.cpp). Raises CallerError."""
+    tokens = await (chat_prompt(fields, own) if fields.given("messages") else _encode(fields, own))
+    return json_response({"tokens": list(tokens), "count": len(tokens), "max_model_len": own.spec.context})
+
+
+async def _encode(fields: Fields, own: EntryModel) -> list[int]:
+    name = "prompt" if fields.given("prompt") else "content"
+    if not fields.given(name):
+        raise CallerError("one of prompt, content and messages is required", param="prompt")
+    begin = fields.flag("add_special_tokens", fields.flag("add_special", default=name == "prompt"))
+    special = fields.flag("parse_special", default=name == "content")
+    await refuse_hopeless(fields.text(name), own, name)
+    tokens = await own.text.encode(fields.text(name), special=special)
+    added = [] if begin else await own.text.encode("")
+    return tokens[len(added) :] if tokens[: len(added)] == added else tokens
+
+
+async def detokenize(fields: Fields, own: EntryModel, _request: Request, _writer: Writer) -> Response:
+    """Return the text of ``tokens``, without control tokens. Raises CallerError."""
+    tokens, most = token_ids(fields.get("tokens"), "tokens", own.spec.vocab_size), _CONTEXTS * own.spec.context
+    if len(tokens) > most:
+        raise CallerError(f"tokens must have at most {most} ids, not {len(tokens)}", param="tokens")
+    text = await own.text.decode(tokens)
+    return json_response({"prompt": text, "content": text})

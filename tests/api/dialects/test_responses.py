@@ -1,0 +1,101 @@
+"""OpenAI's client against /v1/responses. It validates every document and event."""
+
+import json
+from contextlib import contextmanager
+
+import openai
+import pytest
+from pydantic import BaseModel
+
+from meshd.errors import NotReady
+from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, TURN, Entry, call, saying
+from tests.api.rig import served
+
+
+@contextmanager
+def connected(rig):
+    with (
+        served(rig) as url,
+        openai.OpenAI(base_url=url, api_key="none", max_retries=0, _strict_response_validation=True) as api,
+    ):
+        yield api
+
+
+@pytest.fixture(params=["whole", "stream"])
+def ask(request):
+    def run(api, **fields):
+        fields = {"model": "tiny", "input": "hi"} | fields
+        if request.param == "whole":
+            return api.responses.create(**fields)
+        events = list(api.responses.create(**fields, stream=True))
+        response = events[-1].response
+        assert [event.sequence_number for event in events] == list(range(len(events)))
+        assert [event.item for event in events if event.type == "response.output_item.done"] == response.output
+        assert (
+            "".join(event.delta for event in events if event.type == "response.output_text.delta")
+            == response.output_text
+        )
+        return response
+
+    return run
+
+
+def test_text(ask):
+    rig = saying("Hello")
+    with connected(rig) as api:
+        response = ask(api, instructions="Be brief.", store=False, include=["reasoning.encrypted_content"])
+        cut = ask(api, max_output_tokens=2, top_logprobs=1)
+    assert (response.output_text, response.status, response.usage.output_tokens) == ("Hello", "completed", 6)
+    assert bytes(rig.chain.requests[0].prompt) == b"system: Be brief.\nuser: hi\nassistant: "
+    assert (cut.status, cut.incomplete_details.reason) == ("incomplete", "max_output_tokens")
+    assert [each.token for each in cut.output[0].content[0].logprobs] == ["H", "e"]
+
+
+def test_a_turn_with_calls_returns_to_the_entry_unchanged(ask):
+    entry = Entry()
+    with connected(entry.rig()) as api:
+        output = ask(
+            api,
+            tools=[{"type": "function", **FUNCTION["function"]}],
+            tool_choice={"type": "function", "name": "weather"},
+        ).output
+        assert (entry.body["tools"], entry.body["tool_choice"]["function"]) == ([FUNCTION], {"name": "weather"})
+        results = [{"type": "function_call_output", "call_id": item.call_id, "output": "rain"} for item in output[2:]]
+        ask(api, input=[*HI, *output, *results])
+    assert entry.body["messages"] == [*HI, TURN, *RESULTS]
+
+
+def test_a_custom_tool_in_a_namespace(ask):
+    entry = Entry({"role": "assistant", "content": "", "tool_calls": [call("a", {"input": "x\ny"}, "files__patch")]})
+    tools = [{"type": "namespace", "name": "files", "description": "", "tools": [{"type": "custom", "name": "patch"}]}]
+    with connected(entry.rig()) as api:
+        (item,) = ask(api, tools=tools).output
+        assert (item.type, item.namespace, item.name, item.input) == ("custom_tool_call", "files", "patch", "x\ny")
+        ask(api, input=[item, {"type": "custom_tool_call_output", "call_id": "a", "output": "rain"}])
+    assert entry.body["messages"] == [entry.turn, RESULTS[0]]
+
+
+def test_the_stream_helper_parses_structured_output():
+    class Place(BaseModel):
+        city: str
+
+    entry = Entry({"reasoning_content": "Hm.", "content": json.dumps(CITIES[0])}, {"finish_reason": "stop"})
+    with connected(entry.rig()) as api, api.responses.stream(model="tiny", input="hi", text_format=Place) as stream:
+        assert stream.get_final_response().output_parsed == Place(city="Köln")
+    assert entry.body["response_format"]["json_schema"]["schema"]["required"] == ["city"]
+
+
+def test_state_is_refused_and_web_search_is_named_as_ignored():
+    with connected(saying("Hello")) as api:
+        with pytest.raises(openai.BadRequestError, match="previous_response_id"):
+            api.responses.create(input="hi", previous_response_id="resp_1")
+        raw = api.responses.with_raw_response.create(input="hi", tools=[{"type": "web_search"}])
+    assert raw.headers["x-mesh-ignored"] == "tools.web_search"
+
+
+def test_a_failure_in_mid_answer(ask):
+    with (
+        connected(saying("Hello", error=NotReady("gone"), error_at=2)) as api,
+        pytest.raises(openai.APIError, match="gone"),
+    ):
+        ask(api)
