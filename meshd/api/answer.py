@@ -76,6 +76,11 @@ class AnswerStream:
     def session(self) -> SessionId:
         return self.started.session
 
+    @property
+    def stop_string(self) -> str | None:
+        """The stop string that ended the answer, if one did."""
+        return self._detokenizer.stop
+
     async def prime(self) -> None:
         """Consume the forced ids, then wait for the first piece. Until it arrives, an error can still set the HTTP status."""
         if self._request.forced:

@@ -172,7 +172,8 @@ class _ChoiceWriter:
         return "tool_calls" if self._parser.calls and reason == "stop" else reason
 
     def _common(self, logprobs: dict[str, Any] | None, finish: str | None) -> dict[str, Any]:
-        return {"index": self._index, "logprobs": logprobs, "finish_reason": finish}
+        stop = {"stop_reason": self._answer.stop_string} if finish and self._answer.stop_string else {}  # as in vLLM
+        return {"index": self._index, "logprobs": logprobs, "finish_reason": finish, **stop}
 
     def _delta(self, said: MessageDelta) -> dict[str, Any]:
         calls = [self._call(call) for call in said.calls]

@@ -40,7 +40,8 @@ def test_text_and_its_token_count(ask):
         message = ask(api, system=system, metadata={"user_id": "u"}, thinking={"type": "adaptive"})
         counted = api.messages.count_tokens(model="tiny", system=system, messages=HI)
         assert ask(api, max_tokens=2).stop_reason == "max_tokens"
-        assert ask(api, stop_sequences=["Gr"]).content[0].text == ""
+        stopped = ask(api, stop_sequences=["Gr"])
+        assert (stopped.content[0].text, stopped.stop_reason, stopped.stop_sequence) == ("", "stop_sequence", "Gr")
         assert [model.display_name for model in api.models.list()] == ["tiny"]
     assert (message.content[0].text, message.stop_reason, message.usage.output_tokens) == ("Grüß dich", "end_turn", 12)
     prompt = bytes(rig.chain.requests[0].prompt)
