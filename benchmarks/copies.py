@@ -42,6 +42,7 @@ FAULTS = {
     "freeze": ("freeze", ["b1"]),
     "drain": ("drain", ["b1"]),
 }
+SHAPER = "tc qdisc add dev eth0 root tbf rate 10mbit burst 5kb latency 400ms"
 _seeds = itertools.count()
 
 
@@ -116,10 +117,10 @@ def stalls(recorder):
 
 def early(recorder):
     """A kill 0.2 s after a new prompt was read."""
-    for flag in ("--copies", "--no-copies"):
+    ids, right = prompt(1000), None
+    for flag in ("--no-copies", "--copies"):  # only the first room reads it beforehand, and keeps nothing of it
         with a_room(flag, "--prefix-cache-mb", "0") as room:
-            ids = prompt(1000)
-            right = answer(room, ids, 40, route=["a2", "b2"]).tokens
+            right = right or answer(room, ids, 40, route=["a2", "b2"]).tokens
             recorder.row(kind=KIND, early=flag, stall_ms=struck(room, ids, right, "kill last", after=1, pause_s=0.2)[0])
 
 
@@ -171,24 +172,7 @@ def slow(recorder):
             stack.enter_context(net.inside(0))
             room = stack.enter_context(a_room(flag, net=net, entries=()))
             for host in range(net.hosts):
-                net.run(
-                    host,
-                    [
-                        "tc",
-                        "qdisc",
-                        "add",
-                        "dev",
-                        "eth0",
-                        "root",
-                        "tbf",
-                        "rate",
-                        "10mbit",
-                        "burst",
-                        "5kb",
-                        "latency",
-                        "400ms",
-                    ],
-                )
+                net.run(host, SHAPER.split())
             client, behind = stack.enter_context(room.client("a1")), []
 
             def look(count, client=client, behind=behind):

@@ -21,9 +21,10 @@ from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.keep import kept_tokenizer
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import PRE_TOKENIZERS, end_tokens
+from meshd.models.manifest import read_manifest
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
-from tests.models.tiny_gguf import _silence, tiny_gguf
+from tests.models.tiny_gguf import _silence, stored, tiny_gguf
 
 library: Any = pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 pytestmark = pytest.mark.gguf
@@ -124,7 +125,7 @@ def differing(source: Path, entry: TextModel, prompts: list[str]) -> list[str]:
 def entry_of(source: Path, folder: Path) -> TextModel:
     """The text side of a device that keeps the GGUF ``source``."""
     folder.mkdir()
-    write_small_files(folder, {}, kept_tokenizer(open_gguf(source)))
+    write_small_files(folder, {}, kept_tokenizer(open_gguf(source)), {})
     return TextModel(folder)
 
 
@@ -236,3 +237,10 @@ def test_control_tokens_of_phi_take_the_spaces_behind_them(byte_level, tmp_path)
         chat_template=TEMPLATE,
     )
     assert differing(source, entry_of(source, tmp_path / "m"), []) == []
+
+
+def test_the_sampling_that_a_gguf_recommends_is_kept_outside_its_digest(tmp_path):
+    plain = stored(tiny_gguf(tmp_path / "a.gguf"), tmp_path / "a")
+    warm = stored(tiny_gguf(tmp_path / "b.gguf", temperature=0.6), tmp_path / "b")
+    assert (TextModel(plain).sampling, TextModel(warm).sampling) == ({}, {"temperature": 0.6})
+    assert read_manifest(plain).spec.digest == read_manifest(warm).spec.digest

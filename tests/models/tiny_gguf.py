@@ -38,6 +38,7 @@ def tiny_gguf(
     factors: bool = False,
     seed: int = 1,
     file_type: int | None = None,
+    temperature: float | None = None,
     pre: str = "smollm",
     template: str = "{% for m in messages %}{{ m.content }}{% endfor %}",
 ) -> Path:
@@ -58,6 +59,8 @@ def tiny_gguf(
     writer = gguf.GGUFWriter(path, architecture)
     if file_type is not None:
         writer.add_file_type(file_type)
+    if temperature is not None:
+        writer.add_sampling_temp(temperature)
     writer.add_block_count(layers)
     writer.add_context_length(4096)
     writer.add_embedding_length(HIDDEN)

@@ -64,6 +64,13 @@ _LAYER_NAMES: Final = {
     "ffn_down.weight": "mlp.down_proj.weight",
 }
 
+_SAMPLING_NAMES: Final = {
+    "temp": "temperature",
+    "top_k": "top_k",
+    "top_p": "top_p",
+    "min_p": "min_p",
+    "penalty_repeat": "repetition_penalty",
+}
 ROPE_FACTORS: Final = "rope_freqs.weight"
 """The tensor of RoPE scaling factors. A Hugging Face checkpoint has the scaling in its config."""
 
@@ -249,7 +256,8 @@ def convert_gguf(
     plans = sorted(_plans(model, layout), key=lambda plan: _reading_order(plan.name))
     total = sum(plan.size_bytes for plan in plans)
     reserve(total, total)
-    write_small_files(target, layout.config, tokenizer_files(model.metadata), indent=2)  # affects the digest
+    # The indent affects the digest.
+    write_small_files(target, layout.config, tokenizer_files(model.metadata), model.metadata, indent=2)
     begin()
     return write_safetensors(
         target / "model.safetensors",
@@ -262,6 +270,7 @@ def write_small_files(
     target: Path,
     config: Mapping[str, Any],
     tokenizer: tuple[Mapping[str, Any] | None, Mapping[str, Any]] | None,
+    metadata: Mapping[str, Any],
     *,
     indent: int | None = None,
 ) -> None:
@@ -272,6 +281,10 @@ def write_small_files(
             _write_json(target / "tokenizer.json", tokenizer[0], indent)
         _write_json(target / "tokenizer_config.json", tokenizer[1])
     generation = {key: value for key, value in config.items() if key.endswith("_token_id")}
+    for key, name in _SAMPLING_NAMES.items():
+        value = metadata.get(f"general.sampling.{key}")
+        if isinstance(value, int | float) and abs(value) < 1e9:
+            generation[name] = round(value, 6)  # stored as float32
     _write_json(target / "generation_config.json", generation)
 
 

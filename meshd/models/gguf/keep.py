@@ -54,7 +54,7 @@ def keep_gguf(
     files = dissect(placed, layers, config["tie_word_embeddings"]).files()
     sizes = {file: sum(placed[name].size_bytes for name in names) for file, names in files.items()}
     consume = reserve(sum(sizes.values()), max(sizes.values()))
-    write_small_files(target, config, kept_tokenizer(model))
+    write_small_files(target, config, kept_tokenizer(model), model.metadata)
     begin()
     total, done = sum(sizes.values()), 0
     hashes: dict[str, str] = {}
