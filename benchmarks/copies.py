@@ -27,6 +27,7 @@ from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.models import ensure
+from meshd.election.settings import ElectionSettings
 from meshd.identity import mesh_key
 
 KIND = os.environ.get("COPIES_KIND", "Q8_0")
@@ -115,6 +116,26 @@ def stalls(recorder):
                 )
 
 
+def move(recorder):
+    """The election moves a1 to the last layers in mid-answer, because a replica of them has died off the route."""
+    with a_room(stages={node: STAGES[node] for node in ("a2", "b1", "b2")}, entries=["e1"]) as room:
+        with room.client("b1") as client:
+            model = client.get("/mesh/model")
+        half_mb = (sum(model["layer_bytes"][15:]) + model["head_bytes"]) // 2**20 + 2
+        room.add("a1", "--capacity-mb", str(10 * half_mb), "--kv-reserve", "0.9", "--lane-fraction", "0.1")
+        room.wait(replicas=2, timeout_s=300)
+        movable_at = time.monotonic() + ElectionSettings().cool_down_s
+        room.add("a3", "--layers", "0..15", "--capacity-mb", "4000")
+        ids = prompt(CONTEXTS[-1])
+        right = answer(room, ids, 900, entries=["e1"]).tokens
+        time.sleep(max(0.0, movable_at - time.monotonic()))
+        got = answer(room, ids, 900, entries=["e1"], on_token=lambda count: count == 1 and room.kill("b2"))
+        assert got.tokens == right, "the move changed the answer"
+        usual = statistics.median(got.gaps_ms)
+        (moved,) = got.last["recoveries"]
+        recorder.row(kind=KIND, move=moved, usual_ms=usual, stall_ms=max(got.gaps_ms) - usual)
+
+
 def early(recorder):
     """A kill 0.2 s after a new prompt was read."""
     ids, right = prompt(1000), None
@@ -186,7 +207,7 @@ def slow(recorder):
 
 
 def run() -> None:
-    parts = {part.__name__: part for part in (stalls, early, cost, turn, slow)}
+    parts = {part.__name__: part for part in (stalls, move, early, cost, turn, slow)}
     for name in os.environ.get("COPIES_PARTS", ",".join(parts)).split(","):
         parts[name](Recorder("copies"))
 
