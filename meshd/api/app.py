@@ -58,6 +58,10 @@ LOOK_S = 0.25
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
+_ABSENT = {  # paths that apps try; the nearest route would mislead them
+    **dict.fromkeys(("/api/embed", "/api/embeddings", "/v1/embeddings"), "a room computes no embeddings"),
+    "/api/pull": "fetch models with 'meshd pull'",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +186,7 @@ class App:
             meant = nearest_path(head.path, self._routes)
             host = _plain(head.headers.get("host", "127.0.0.1:8090"))
             hint = f"use http://{host}{meant}" if meant else "GET / lists what there is"
-            raise NotFound(f"no such path: {head.path[:200]}; {hint}")
+            raise NotFound(f"no such path: {head.path[:200]}; {_ABSENT.get(head.path, hint)}")
         route = methods.get("GET" if head.method == "HEAD" else head.method)
         if route is None or (route.live and head.method == "HEAD"):
             allow = ", ".join(sorted(methods) + (["HEAD"] if "GET" in methods and not methods["GET"].live else []))

@@ -241,9 +241,10 @@ class Guards:
         )
 
     def _names_origin(self, request: Request) -> bool:
+        """``host:*`` includes the default port, which browsers leave out."""
         origin = request.headers.get("origin", "").lower()
         return any(
-            origin.startswith(each[:-1]) if each.endswith("*") else origin == each
+            f"{origin}:".startswith(each[:-1]) if each.endswith("*") else origin == each
             for each in self.origins
             if each != "*"
         )

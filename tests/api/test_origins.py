@@ -36,7 +36,7 @@ def test_a_foreign_host_needs_a_key_or_the_flag_that_the_refusal_names(node):
 
 def test_only_named_origins_may_call(node):
     with node("--allow-origin", "https://App.example:443/, http://localhost:*,chrome-extension://*") as http:
-        for origin in ("https://app.example", "http://localhost:5173", "chrome-extension://abc"):
+        for origin in ("https://app.example", "http://localhost:5173", "http://localhost", "chrome-extension://abc"):
             page = {"Origin": origin}
             answers = [
                 http.options("/api/generate", headers=page | PREFLIGHT | {"Host": "proxy.example"}),
