@@ -33,7 +33,7 @@ class ModelCard:
         return {
             "created": self.created,
             "aliases": [HUB_NAMES[name]] if name in HUB_NAMES else [],
-            **dict.fromkeys(("context_length", "max_model_len"), self.spec and self.spec.context),
+            **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self.spec and self.spec.context),
             "type": "model",
             "display_name": name,
             "created_at": timestamp(self.created),

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
+    SAMPLING_FIELDS,
+    TEMPLATE_FIELDS,
     Translation,
     copied,
     function_tool,
@@ -35,6 +38,8 @@ _ERROR_TYPES: Final = {
     503: "overloaded_error",
     504: "timeout_error",
 }
+# Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
+_BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
 _DELTAS: Final = {
     "text": ("text_delta", "text"),
@@ -57,7 +62,7 @@ ERRORS: Final = ErrorFormat(_error, lambda error, status: named_event(_error(err
 
 def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
     """Translate ``POST /v1/messages``. Raises CallerError."""
-    body = read_prompt(fields) | copied(fields, "max_tokens", "temperature", "top_p", "top_k", "seed")
+    body = read_prompt(fields) | copied(fields, "max_tokens", *SAMPLING_FIELDS)
     if body["messages"][-1]["role"] == "assistant":
         raise UnsupportedParameter("messages must end with a user turn: prefill is not supported", param="messages")
     body |= present(stop=fields.get("stop_sequences")) | streaming(fields.flag("stream"))
@@ -77,10 +82,10 @@ def read_prompt(fields: Fields) -> Json:
     if not turns:
         raise invalid(fields, "messages", "a list of at least one message")
     return (
-        copied(fields, "model", "chat_template_kwargs")
+        copied(fields, "model", *TEMPLATE_FIELDS)
         | _tool_choice(fields)
         | present(
-            messages=[*system_message(plain_text(fields, "system", "text")), *turns],
+            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", "text"))), *turns],
             tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
             thinking=mapping(fields, "thinking"),
             reasoning_effort=fields.object("output_config").text("effort") or None,

@@ -59,7 +59,7 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     """Translate ``POST /api/chat``. Raises CallerError."""
     encoder = LineEncoder(stamp, chat=True)
     functions = [tool.object("function") for tool in objects(fields, "tools")]
-    tools = [function_tool(required(each, "name"), each, mapping(each, "parameters")) for each in functions]
+    tools = [function_tool(required(each, "name"), each, _parameters(each)) for each in functions]
     body = _settings(fields) | present(messages=_messages(objects(fields, "messages")), tools=tools or None)
     return Translation(body, encoder, _NAMES) if body["messages"] else encoder.loaded()
 
@@ -76,16 +76,29 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     if fields.flag("raw"):
         refuse(fields, "leave out raw, or use /v1/completions", "logprobs")
         body.pop("logprobs", None)
-        return Translation(body | {"prompt": prompt}, encoder, _NAMES)
+        return Translation({"max_tokens": MAX_TOKENS, **body, "prompt": prompt}, encoder, _NAMES)
     messages = [*system_message(fields.text("system")), {"role": "user", "content": prompt}]
     return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
+
+
+def _parameters(function: Fields) -> Json | None:
+    """Ollama's Python client writes a union as ``"integer, string"``, which is not JSON Schema."""
+    schema = mapping(function, "parameters")
+    if schema is None or not isinstance(properties := schema.get("properties"), dict):
+        return schema
+    unions = {
+        name: each | {"type": kind.split(", ")}
+        for name, each in properties.items()
+        if isinstance(each, dict) and isinstance(kind := each.get("type"), str) and ", " in kind
+    }
+    return schema | {"properties": properties | unions}
 
 
 def _settings(fields: Fields) -> Json:
     options = fields.object("options")
     body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
-    limit = options.integer("num_predict", -1, -2, MAX_TOKENS)
-    body["max_tokens"] = limit if limit > 0 else MAX_TOKENS
+    if options.integer("num_predict", -1, -2, MAX_TOKENS) <= 0:
+        body.pop("max_tokens", None)
     # The entry lists those of the other options that would have changed the answer.
     others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
     if not isinstance(fields.get("think"), bool | str | None):

@@ -12,6 +12,8 @@ from typing import Final
 
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
+    SAMPLING_FIELDS,
+    TEMPLATE_FIELDS,
     Translation,
     copied,
     function_tool,
@@ -75,8 +77,8 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     tools, ignored = _tools(fields)
     choice, allowed = _tool_choice(fields)
     logprobs = "message.output_text.logprobs" in fields.strings("include", 64) or bool(fields.get("top_logprobs"))
-    body = copied(fields, "model", "temperature", "top_p", "top_k", "seed", "top_logprobs", "parallel_tool_calls")
-    body |= copied(fields, "chat_template_kwargs") | streaming(fields.flag("stream"))
+    body = copied(fields, "model", "top_logprobs", "parallel_tool_calls", *SAMPLING_FIELDS)
+    body |= copied(fields, *TEMPLATE_FIELDS) | streaming(fields.flag("stream"))
     body |= present(
         messages=[*system_message(fields.text("instructions")), *_input(fields)],
         max_tokens=fields.get("max_output_tokens"),

@@ -92,3 +92,15 @@ def test_errors(ask, *, key, fields, failure, kind, text):
     ):
         ask(api, **fields)
     assert (caught.value.body["type"], caught.value.body["error"]["type"]) == ("error", kind)
+
+
+def test_the_billing_line_stays_out_of_the_prompt(ask):
+    rig, texts = saying("Hi"), ("x-anthropic-billing-header: cc_version=2.1; cch=1a2b3;", "Be brief.")
+    with connected(rig) as api:
+        ask(api, system=[{"type": "text", "text": text} for text in texts])
+    assert bytes(rig.chain.requests[0].prompt) == b"system: Be brief.\nuser: hi\nassistant: "
+
+
+def test_a_model_has_its_context():
+    with connected(saying("")) as api:
+        assert api.models.retrieve("tiny").max_input_tokens == 4000

@@ -85,3 +85,18 @@ def test_a_failure_in_mid_answer(lines):
         pytest.raises(ollama.ResponseError, match=r"^gone"),
     ):
         lines(api.chat, messages=HI)
+
+
+def test_a_function_with_a_union_can_be_enforced(lines):
+    def find(key: int | str):
+        """Look."""
+
+    with connected(saying("{}")) as api:
+        assert lines(api.chat, messages=HI, tools=[find], format="json")[-1].done
+
+
+def test_embed_and_pull_say_what_is_missing():
+    with connected(saying("")) as api:
+        for method, advice in ((api.embed, "no embeddings"), (api.pull, "meshd pull")):
+            with pytest.raises(ollama.ResponseError, match=advice):
+                method("tiny")

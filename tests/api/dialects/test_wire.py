@@ -207,3 +207,17 @@ def test_a_model_is_listed_with_its_context_and_hub_name():
         assert http.get(f"/v1/models/{model['aliases'][0]}").json() == model
     assert (model["max_model_len"], model["aliases"]) == (100, ["HuggingFaceTB/SmolLM2-135M-Instruct"])
     assert model["created"] > 0
+
+
+@pytest.mark.parametrize("path", ["/v1/messages", "/v1/responses"])
+def test_settings_of_a_chat_completion_reach_the_entry(path):
+    entry, extra = Entry(), {"frequency_penalty": 1, "stop": ["x"], "guided_choice": ["a"], "enable_thinking": False}
+    trio.run(post, App(entry.rig().node()), path, STREAMS[path] | extra)
+    assert {name: entry.body.get(name) for name in extra} == extra
+
+
+@pytest.mark.parametrize(("limit", "cut"), [(None, False), (-1, False), (5000, True)])
+def test_only_a_limit_that_was_given_is_reported_as_cut(limit, cut):
+    with client(saying("Hi")) as http:
+        answer = http.post("/api/chat", json={"messages": HI, "options": {"num_predict": limit}})
+    assert (answer.status_code, "x-mesh-max-tokens" in answer.headers) == (200, cut)
