@@ -22,7 +22,7 @@ from msgspec import Meta
 
 from meshd.api.app import App
 from meshd.api.chain_api import MAX_DEADLINE_MS
-from meshd.api.dialects.reply import Completion, json_untrusted
+from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
 from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
@@ -47,6 +47,7 @@ from meshd.vocabulary import NodeId
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
 # The owning entry needs no other headers.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat")
+_WIDENED: Final = ("top_k", "max_tokens", "max_completion_tokens")  # older entries refuse -1 as out of range
 
 
 _HeaderText = Annotated[str, Meta(pattern=r"\A[^\x00-\x1f]*\Z")]
@@ -122,10 +123,10 @@ class RequestForwarder:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
                 response = await _hand_over(link, replace(request, waited_s=waited_s), way_out)
-                code = _error_code_untrusted(response)
-                if code == NotFound.code:
+                refusal = _refusal_untrusted(response)
+                if refusal.get("code") == NotFound.code:
                     raise NotReady(f"the entries for this model run a version without {request.path}; upgrade one")
-                if code != UnsupportedParameter.code:
+                if refusal.get("code") != UnsupportedParameter.code and refusal.get("param") not in _WIDENED:
                     return await way_out.whole(response)
                 unsupported = response
             except (PeerError, NotReady, Busy) as error:
@@ -147,11 +148,11 @@ class RequestForwarder:
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
 
-def _error_code_untrusted(response: Response | None) -> object:
-    """Return the code of an entry's 400 or 404, else None. Raises BadFrame."""
+def _refusal_untrusted(response: Response | None) -> Json:
+    """Return the error of an entry's 400 or 404, else an empty one. Raises BadFrame."""
     if response is None or response.status not in (400, 404):
-        return None
-    return (json_untrusted(response.body, Completion).error or {}).get("code")
+        return {}
+    return json_untrusted(response.body, Completion).error or {}
 
 
 class _ToClient:
@@ -188,6 +189,7 @@ class _ToClient:
 def entries(directory: Directory, digest: str) -> list[Member]:
     """Return the entries that can own a request for the model, nearest first.
 
+    Those from before guides come later: they ignore newer settings and the model's sampling defaults without saying so.
     An empty ``digest`` means this node's model, if any: a client that names no model expects that one.
     """
     ours = directory.me.advert.offer.digest if directory.me is not None else ""
@@ -198,7 +200,10 @@ def entries(directory: Directory, digest: str) -> list[Member]:
         if member.advert.entry and member.advert.offer.digest and digest in ("", member.advert.offer.digest)
         if _present(member) and _trusted(member, ours)
     ]
-    return sorted(found, key=lambda member: (member.last_resort, member.rtt_ms or 0.0, member.node_id))
+    return sorted(
+        found,
+        key=lambda member: (member.last_resort, not member.advert.offer.guides, member.rtt_ms or 0.0, member.node_id),
+    )
 
 
 def _present(member: Member) -> bool:

@@ -20,6 +20,7 @@ from meshd.api.server import HttpServer, listen
 from meshd.directory import Directory
 from meshd.errors import (
     Busy,
+    CallerError,
     DeadlineExceeded,
     LinkLost,
     MeshdError,
@@ -55,6 +56,11 @@ def test_who_holds_layers_must_have_proven_them_where_that_can_be_judged(
     me = member(N1, "n1", (0, 30), digest="d1")
     room = Directory(N1).replace([me, member(N2, "n2", layers, digest=digest, admitted=admitted)])
     assert [found.node_id for found in entries(room, digest)] == ([N2] if trusted else [])
+
+
+def test_an_entry_of_an_older_version_is_asked_last() -> None:
+    old, new = member(N1, "n1", (0, 30), guides=False), member(N2, "n2", (0, 30), guides=True)
+    assert entries(Directory(NodeId("f" * 32)).replace([old, new]), "d1") == [new, old]
 
 
 def test_who_names_no_model_is_not_answered_by_another_than_the_asked_nodes() -> None:
@@ -158,7 +164,9 @@ def test_an_entry_that_takes_nothing_now_costs_no_answer(first: Rig) -> None:
     assert (status, b'"text":"y"' in body) == (200, True)
 
 
-@pytest.mark.parametrize("error", [NotFound("no such path"), UnsupportedParameter("no tools")])
+@pytest.mark.parametrize(
+    "error", [NotFound("no such path"), UnsupportedParameter("no tools"), CallerError("not -1", param="top_k")]
+)
 def test_an_entry_of_an_older_version_is_left_for_one_that_can_answer(error: MeshdError) -> None:
     assert asked_of(failing(error), Rig(FakeChain(tuple(b"yes"))))[0] == 200
     assert asked_of(failing(error), failing(UnsupportedParameter("no tools")))[0] == 400
