@@ -76,7 +76,8 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiNode, tenant: st
         return MessageParser(form, use.schemas, reasoning, parallel=use.parallel, structured=bool(grammar))
 
     markup = bool(grammar or use.tools) or form == HARMONY or template.think_tags[0] != THINK
-    return replace(_wanted(fields, owner, node, tenant, wish), parser=parser, markup=markup)
+    wanted = _wanted(fields, owner, node, tenant, wish)
+    return replace(wanted, parser=parser, markup=markup, stops=() if use.forced else wanted.stops)
 
 
 async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:

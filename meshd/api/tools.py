@@ -51,17 +51,27 @@ def read_tools(fields: Fields) -> ToolUse:
     names = tuple(tool["function"]["name"] for tool in tools)
     if len(set(names)) < len(names):
         raise CallerError("tools: two of them have the same name", param="tools")
-    if isinstance(fields.get("tool_choice"), dict):
-        name = _name(_function(fields.object("tool_choice")))
-        if name not in names:
-            raise CallerError(f"tool_choice names {shown(name)}, which is not in tools", param="tool_choice")
-        return ToolUse(tools, (name,), parallel=False)
-    choice = fields.choice("tool_choice", ("none", "auto", "required"))
+    match fields.get("tool_choice"):
+        case {"type": "allowed_tools"}:
+            allowed = fields.object("tool_choice").object("allowed_tools")
+            choice = allowed.choice("mode", ("auto", "required"))
+            names = tuple(_chosen(tool, names) for tool in allowed.objects("tools", MAX_TOOLS))
+            tools = tuple(tool for tool in tools if tool["function"]["name"] in names)
+        case dict():
+            return ToolUse(tools, (_chosen(fields.object("tool_choice"), names),), parallel=False)
+        case _:
+            choice = fields.choice("tool_choice", ("none", "auto", "required"))
     if choice == "required" and not tools:
         raise CallerError("tool_choice is required, but there are no tools", param="tool_choice")
     if choice == "none" or not tools:
         return ToolUse()
     return ToolUse(tools, names if choice == "required" else (), fields.flag("parallel_tool_calls", True))
+
+
+def _chosen(tool: Fields, names: tuple[str, ...]) -> str:
+    if (name := _name(_function(tool))) not in names:
+        raise CallerError(f"tool_choice names {shown(name)}, which is not in tools", param="tool_choice")
+    return name
 
 
 def _tool(tool: Fields) -> Mapping[str, Any]:
@@ -71,6 +81,8 @@ def _tool(tool: Fields) -> Mapping[str, Any]:
     parameters.object("properties")
     given = {key: value for key, value in (function.get("parameters") or {}).items() if value is not None}
     schema = {"type": "object", "properties": {}, **given}
+    if given == {"type": "object"}:  # any arguments; a function without any has no schema, or empty properties
+        schema["additionalProperties"] = True
     if "required" in given:
         schema["required"] = list(parameters.strings("required", 1 << 16))
     _check_packs(schema, function.param("parameters"))

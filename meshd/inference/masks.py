@@ -15,9 +15,11 @@ from typing import Any, Final
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import MAX_GRAMMAR_BYTES, Constraint
 from meshd.inference.text.grammar import AnswerGrammar, Subgrammar
+from meshd.inference.text.json_schema import enforceable
 from meshd.vocabulary import SessionId
 
 MAX_MATCHERS: Final = 256
+_MAX_BRANCHES: Final = 20_000  # an optional property takes four
 _CONTROL: Final = b"\xff"  # llguidance's prefix for tokens that match no text
 # Small models fill free whitespace until the context ends.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
@@ -61,7 +63,7 @@ class MaskVocabulary:
 
     def matcher(self, grammar: str) -> Any:
         """A matcher at the start of ``grammar``. The library bounds its work and memory."""
-        limits = _library().LLParserLimits(verbose_errors=False)
+        limits = _library().LLParserLimits(max_items_in_row=_MAX_BRANCHES, verbose_errors=False)
         return _library().LLMatcher(self._tokenizer, grammar, log_level=0, limits=limits)
 
 
@@ -86,7 +88,7 @@ def compile_grammar(grammar: AnswerGrammar) -> bytes:
 
 def _translated(part: Subgrammar) -> dict[str, Any]:
     if part.kind == "json":
-        return {"json_schema": {**json.loads(part.source), "x-guidance": _JSON_STYLE}}
+        return {"json_schema": {**enforceable(json.loads(part.source)), "x-guidance": _JSON_STYLE}}
     if part.kind == "regex":
         return {"lark_grammar": f"start: /{_library().regex_to_lark(part.source, 'dw')}/"}
     return {"lark_grammar": _library().grammar_from("gbnf", part.source)}

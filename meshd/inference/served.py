@@ -38,7 +38,7 @@ class ServedModel:
         if self.local is None:
             return ()
         spec, loading = self.local.spec, self.stage.loading or (self.claim and replace(self.claim, progress=0.0))
-        offer = Offer(spec.name, spec.digest, spec.dtype, num_layers=spec.num_layers, loading=loading)
+        offer = Offer(spec.name, spec.digest, spec.dtype, num_layers=spec.num_layers, loading=loading, guides=True)
         if self.engine is None:
             return (offer,)
         info = self.engine.info
@@ -50,6 +50,5 @@ class ServedModel:
                 layers=self.stage.layers,
                 generation=info.generation,
                 layout=self.layout,
-                guides=True,
             ),
         )

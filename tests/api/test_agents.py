@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 from typing import Any, Literal
 
@@ -226,3 +227,30 @@ def test_odd_input_is_answered_or_refused_by_name(body: dict[str, Any]) -> None:
             assert answer.status_code in (200, 400), ascii(odd)[:500]
             if answer.status_code == 400 and (error := answer.json()["error"])["code"] != "context_length_exceeded":
                 assert error["param"].startswith(tuple(body)), error
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Everyday(pydantic.BaseModel):
+    format: Path
+    key: pydantic.UUID4
+    pet: Cat | Dog = pydantic.Field(discriminator="kind")
+    flags: dict[Literal["a", "b"], bool]
+    count: int = pydantic.Field(ge=-(2**63), lt=2**63)
+
+
+def test_a_forced_call_takes_what_pydantic_writes_and_no_stop_string_cuts_it(api):
+    tool = {"type": "function", "function": {"name": "note", "parameters": Everyday.model_json_schema()}}
+    only = {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": [tool]}}
+    ask = {"model": "", "messages": HI, "tools": [TOOL, tool], "tool_choice": only, "seed": 1, "stop": ["\n", "pet"]}
+    whole = api.chat.completions.create(**ask)
+    (call,) = whole.choices[0].message.tool_calls
+    Everyday.model_validate_json(call.function.arguments)
+    cut = api.chat.completions.create(**ask, max_tokens=whole.usage.completion_tokens - 3).choices[0].message
+    assert (cut.content, cut.tool_calls[0].function) == (None, call.function)

@@ -222,7 +222,9 @@ class MessageParser:
         elif not self._form.closer:
             yield from self._mistral_call()
         if self.calls > before:
-            yield from scan.accept(self._form.closer)
+            closed = yield from scan.accept(self._form.closer)
+            if not closed and self._form.closer.startswith(scan.text.lstrip()):  # the answer ends inside the tag
+                scan.take(len(scan.text))
         elif not (self._structured and opener):  # under a grammar, it is a call that was cut off
             self._prose("".join(scan.taken))
 
