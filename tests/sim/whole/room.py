@@ -161,8 +161,9 @@ class Room:
             self.fail(f"{name} drops {layers} though nobody else holds {missing}")
 
     def gaps(self) -> list[int]:
-        """Layers that nobody can run now; who hangs is as good as dead to the others."""
-        return _unheld([device.layers for device in self.honest if device.well and device.layers is not None])
+        """Layers that nobody can run now; who hangs or drains is as good as dead to the others."""
+        working = [d for d in self.honest if d.well and d.daemon and not d.daemon.node.draining.reason]
+        return _unheld([device.layers for device in working if device.layers is not None])
 
     async def watch(self) -> None:
         """Notice who is undisturbed, until cancelled."""
