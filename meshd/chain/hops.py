@@ -229,6 +229,12 @@ class HopTable:
             return []
         return [effect for hop in room.hops.values() for effect in hop.unreachable(node, why, attempt)]
 
+    def retire(self, session: SessionId, layers: LayerRange) -> None:
+        """End a hop whose state goes to a resume. A step that is still on its way must not have it computed again."""
+        room = self._rooms.get(session)
+        if room is not None and (hop := room.hops.pop(layers, None)):
+            self._ignore_until(session, hop.attempt)
+
     def entry_gone(self, entry: NodeId, now: float) -> None:
         """Handle a closed link to ``entry``: its sessions expire after 30 s of silence."""
         for room in self._rooms.values():
@@ -365,18 +371,23 @@ class HopTable:
         return [Forget(session) for session in sessions]
 
     def _answer(self, ask: Ask, room: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
-        if room is None:  # unknown session: one UNSEEN covers all of this node's ranges
+        if room is None or (
+            not room.hops and ask.session in self._ended
+        ):  # one UNSEEN covers all of this node's ranges
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
         for hop in room.hops.values():
             yield Send(source, structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick))
 
-    def _end(self, end: End) -> list[Effect]:
-        self._ended[end.session] = max(end.attempt, self._ended.get(end.session, -1))
-        self._ended.move_to_end(end.session)
+    def _ignore_until(self, session: SessionId, attempt: int) -> None:
+        self._ended[session] = max(attempt, self._ended.get(session, -1))
+        self._ended.move_to_end(session)
         while len(self._ended) > MAX_ENDED:
             self._ended.popitem(last=False)
+
+    def _end(self, end: End) -> list[Effect]:
+        self._ignore_until(end.session, end.attempt)
         room = self._rooms.get(end.session)
         if room is None:
             return []

@@ -55,9 +55,9 @@ class Catalog(dict[SessionId, Holding]):
         return list(gone)
 
 
-def best_match(
+def matches(
     holdings: Iterable[Holding], wanted: Transcript, layers: LayerRange, arith: str
-) -> tuple[int, Holding | None]:
-    """The holding that has the most positions of ``wanted`` in ``layers``, and their number."""
+) -> list[tuple[int, Holding]]:
+    """How many positions of ``wanted`` each holding has in ``layers``, the most first."""
     found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
-    return max(found, key=lambda pair: pair[0], default=(0, None))
+    return sorted(found, key=lambda pair: -pair[0])

@@ -21,7 +21,7 @@ from msgspec import structs
 
 from meshd.chain.hops import HopTable, Kept
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
-from meshd.copies.catalog import Catalog, Holding, best_match
+from meshd.copies.catalog import Catalog, Holding, matches
 from meshd.copies.messages import MAX_PLACES, FetchState, Locate, Located, StatePiece
 from meshd.copies.pacing import RateLimit
 from meshd.copies.placement import StateAt, compatible, cover, holders
@@ -38,6 +38,7 @@ LOCATE_S: Final = 0.25  # the longest wait for a peer's answer
 GRACE: Final = 0.25  # the share of the compute time that a lookup may lose
 SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for this long
 MAX_ASKED: Final = 16
+MAX_TRIED: Final = 4  # local holdings, which the engine may have evicted
 MAX_SERVED: Final = 4  # fetches at once
 _PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
 _STALL_S: Final = 5.0  # twice this is less than an entry waits
@@ -85,30 +86,34 @@ class StateLookup:
     async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
         kept, layers, arith = Kept(await engine.open(opening)), opening.layers, engine.info.arith
         running = [one for one in self._running() if layers in one.parts]
-        end, found = best_match([*running, *self._standby.catalog.values()], wanted, layers, arith)
-        end = min(end, wanted.end - 1)  # the last row is computed, to draw a token
-        if found is None or end <= kept.have or not self._reuses(engine, wanted):
-            return kept
-        ask = Restore(
-            opening.session,
-            layers,
-            found.session,
-            kept.have,
-            end,
-            wanted.prompt_len,
-            opening.reserve_tokens,
-            found in running,
-        )
-        # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
-        resumes = adopt and ask.running and end > wanted.prompt_len
-        for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
-            with contextlib.suppress(Busy):
-                return await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
+        holdings = [*running, *self._standby.catalog.values()] if self._reuses(engine, wanted) else []
+        for have, found in matches(holdings, wanted, layers, arith)[:MAX_TRIED]:
+            end = min(have, wanted.end - 1)  # the last row is computed, to draw a token
+            if end <= kept.have:
+                break
+            ask = Restore(
+                opening.session,
+                layers,
+                found.session,
+                kept.have,
+                end,
+                wanted.prompt_len,
+                opening.reserve_tokens,
+                found in running,
+            )
+            # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
+            resumes = adopt and ask.running and end > wanted.prompt_len
+            for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
+                with contextlib.suppress(Busy):
+                    kept = await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
+                    break
         return kept
 
     async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
         if self._hops.hop(ask.session, ask.layers) is not None:  # the entry stopped waiting and sent steps
             return kept
+        if ask.move:
+            self._hops.retire(ask.source, ask.layers)
         have = await engine.restore(structs.replace(ask, foreign=foreign is not None))
         return Kept(have, foreign or kept.foreign) if have else kept
 

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from meshd.chain.transcript import BLOCK_TOKENS
-from meshd.copies.catalog import Catalog, Holding, best_match
+from meshd.copies.catalog import Catalog, Holding, matches
 from meshd.copies.messages import Ack, CopyOffer, Fragment
 from meshd.copies.settings import CopySettings
 from meshd.errors import BadTensor, Busy
@@ -73,7 +73,8 @@ class Standby:
     async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
         """Open a copy. It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once."""
         earlier = (one for one in self.catalog.values() if one.session != offer.session and not one.foreign(arith))
-        shared, base = best_match(earlier if engine.info.rewinds else (), offer.transcript, offer.layers, arith)
+        found = matches(earlier if engine.info.rewinds else (), offer.transcript, offer.layers, arith)
+        shared, base = found[0] if found else (0, None)
         holding = self.catalog.setdefault(offer.session, Holding(offer.session))
         holding.transcript.extend(offer.transcript)
         holding.sources |= {**(base.sources if base else {}), source: arith}

@@ -10,6 +10,9 @@ import trio
 import trio.testing
 
 from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import pack_ids, tenant_key
+from meshd.chain.transcript import Transcript
+from meshd.copies.catalog import Holding
 from meshd.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine, reference
 from meshd.vocabulary import LayerRange
@@ -312,3 +315,25 @@ async def test_any_faults_under_drafts_and_spoilt_copies_change_no_token(seed):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(strike)
             assert await struck(room, over(1, 2), {})
+
+
+@virtual
+async def test_a_session_whose_state_a_resume_took_is_over():
+    """Its last step would have everything computed again, and its hop would promise state that is gone."""
+    async with room_of(FRONT, BACK) as room:
+        got = await orphaned(room, over(1, 2))
+        await room.ask(OTHER_ENTRY, over(forced=got))
+        await trio.sleep(0.1)
+        assert [hop for node in room.nodes.values() for hop in node.service.hops] == []
+
+
+@virtual
+async def test_a_resume_takes_the_next_best_state_if_the_best_was_evicted():
+    async with room_of(FRONT, BACK) as room:
+        got, rows = await orphaned(room, over(1, 2)), computed(room)
+        evicted = Holding(
+            "e" * 32, Transcript(tenant_key(over().tenant), len(PROMPT), pack_ids(PROMPT + got)), {BACK: 9999}
+        )
+        room.nodes[2].copies._standby.catalog[evicted.session] = evicted
+        assert (await room.ask(OTHER_ENTRY, over(forced=got))).tokens == RIGHT[100:]
+        assert max(rows) <= FEW
