@@ -76,7 +76,7 @@ def test_a_key_that_cannot_be_one_is_wrong_usage_and_not_shown(
     monkeypatch.setattr(os, "environ", {**os.environ, "MESHD_API_KEY": key})
     assert run(["status"]) == 2
     said = capsys.readouterr().err
-    assert said.startswith("meshd: MESHD_API_KEY holds")
+    assert said.startswith("meshd: MESHD_API_KEY contains")
     assert len(said.splitlines()) == 1
     assert "secret" not in said
 
