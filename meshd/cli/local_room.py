@@ -7,8 +7,10 @@ mapped from one physical copy. Nodes are stopped by pid, never by name.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -16,14 +18,19 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import cycle, islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from meshd.client import Client
 from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.errors import LocalError, MeshdError
+
+# Below the ephemeral ports: any connection may take one of those before the node binds it, or while the node is down.
+_PORTS: Final = range(12_000, 32_000)
+_next_ports = cycle(random.Random().sample(_PORTS, len(_PORTS)))  # noqa: S311  # so that two processes rarely meet
 
 
 @dataclass(slots=True)
@@ -178,7 +185,10 @@ class LocalRoom:
                     if new := _loading(client) - shown:
                         give_up, shown = time.monotonic() + timeout_s, shown | new
                     if time.monotonic() >= give_up or not self.nodes[name].alive:
-                        tail = "\n".join(self.nodes[name].log.read_text(errors="replace").splitlines()[-15:])
+                        told = [node for node in self.nodes.values() if node.name == name or not node.alive]
+                        tail = "\n".join(
+                            line for node in told for line in node.log.read_text(errors="replace").splitlines()[-15:]
+                        )
                         raise LocalError(f"{name}: {lacking}\n{tail}")
                     time.sleep(0.1)
 
@@ -222,24 +232,23 @@ def _loading(client: Client) -> set[str]:
 
 
 def free_ports(host: str, count: int) -> list[int]:
-    """Ports that are free now, for TCP and UDP."""
-    with contextlib.ExitStack() as held:
-        found: list[int] = []
-        for tcp in _bound(host, held):
-            udp = held.enter_context(socket.socket(_family(host), socket.SOCK_DGRAM))
-            with contextlib.suppress(OSError):
-                udp.bind((host, tcp))
-                found.append(tcp)
-            if len(found) == count:
-                break
-        return found
+    """Ports that are free now, for TCP and UDP, and that this process has not given out lately. Raises LocalError."""
+    free = (port for port in islice(_next_ports, len(_PORTS)) if _is_free(host, port))
+    if len(found := list(islice(free, count))) < count:
+        raise LocalError(f"{host} has no free ports between {_PORTS[0]} and {_PORTS[-1]}")
+    return found
 
 
-def _bound(host: str, held: contextlib.ExitStack) -> Iterator[int]:
-    while True:
-        tcp = held.enter_context(socket.socket(_family(host), socket.SOCK_STREAM))
-        tcp.bind((host, 0))
-        yield tcp.getsockname()[1]
+def _is_free(host: str, port: int) -> bool:
+    for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+        with socket.socket(_family(host), kind) as probe:
+            try:
+                probe.bind((host, port))
+            except OSError as error:
+                if error.errno not in (errno.EADDRINUSE, errno.EACCES):
+                    raise
+                return False
+    return True
 
 
 def _family(host: str) -> socket.AddressFamily:
