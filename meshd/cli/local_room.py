@@ -18,8 +18,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final
@@ -30,7 +31,6 @@ from meshd.errors import LocalError, MeshdError
 
 # Below the ephemeral ports: any connection may take one of those before the node binds it, or while the node is down.
 _PORTS: Final = range(12_000, 32_000)
-_next_ports = cycle(random.Random().sample(_PORTS, len(_PORTS)))  # noqa: S311  # so that two processes rarely meet
 
 
 @dataclass(slots=True)
@@ -233,10 +233,16 @@ def _loading(client: Client) -> set[str]:
 
 def free_ports(host: str, count: int) -> list[int]:
     """Ports that are free now, for TCP and UDP, and that this process has not given out lately. Raises LocalError."""
-    free = (port for port in islice(_next_ports, len(_PORTS)) if _is_free(host, port))
+    free = (port for port in islice(_next_ports(), len(_PORTS)) if _is_free(host, port))
     if len(found := list(islice(free, count))) < count:
         raise LocalError(f"{host} has no free ports between {_PORTS[0]} and {_PORTS[-1]}")
     return found
+
+
+@cache
+def _next_ports() -> Iterator[int]:
+    """One order for this process, random so that two processes rarely meet."""
+    return cycle(random.Random().sample(_PORTS, len(_PORTS)))  # noqa: S311
 
 
 def _is_free(host: str, port: int) -> bool:
