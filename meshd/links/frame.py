@@ -1,4 +1,4 @@
-"""The frame codec: the byte layout and size caps of peer links and engine worker links. Sans-I/O.
+"""The frame codec: the byte layout and size caps of peer links. Sans-I/O.
 
 A frame is a 9-byte head (u32 payload length, u8 type, u32 stream id, big-endian) and a payload. Stream 0 is the link itself
 (PING, PONG, GOAWAY); every other frame names a stream. Maps travel as msgpack, bodies raw.

@@ -1,10 +1,10 @@
-"""The link interface: messages on multiplexed streams, between peers or between a daemon and its engine worker.
+"""The link interface: messages on multiplexed streams between peers.
 
-A *link* is one framed, ordered byte stream to a peer (TLS over TCP, a plain loopback socket, or a socketpair).
+A *link* is one framed, ordered byte stream to a peer (TLS over TCP, or a plain loopback socket).
 A *stream* is one ordered, bidirectional exchange on it, with its own credit.
 A *message* is a small header map and a raw body (tensor rows, ids, file parts), sent as HEAD and DATA frames (`frame.py`).
 
-`link.py` implements this for trio, `inference/worker` for a thread, and tests with fakes.
+`link.py` implements this for trio, and tests with fakes.
 """
 
 from __future__ import annotations
@@ -74,11 +74,6 @@ class Link(Protocol):
 
     @property
     def rtt_ms(self) -> float | None: ...
-
-    @property
-    def pong(self) -> Mapping[str, Any]:
-        """What the peer's last PONG carried: an engine worker's state; empty from another node."""
-        ...
 
     def watch(self) -> AbstractAsyncContextManager[None]:
         """While inside, PING every 250 ms instead of every 2 s."""

@@ -16,11 +16,11 @@ Liveness:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -78,7 +78,6 @@ class PeerStream:
 
     __slots__ = (
         "_accepted",
-        "_answer",
         "_arrived",
         "_deaf",
         "_ended",
@@ -103,7 +102,6 @@ class PeerStream:
         self._ended = False
         self._sent_end = False
         self._take: Callable[[Message], None] | None = None
-        self._answer: Callable[[Message | MeshdError | None], None] | None = None
 
     @property
     def peer(self) -> NodeId:
@@ -174,23 +172,12 @@ class PeerStream:
             self._read_no_more()
             self._link.flush()
 
-    def tell(self, answer: Callable[[Message | MeshdError | None], None]) -> None:
-        """Register a one-shot callback on a new stream, instead of `receive`.
-
-        ``answer`` gets the first message, None for the peer's END, or an error. Local actions do not trigger it.
-        """
-        self._answer = answer
-
     async def end(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
-        self.end_now()
-        self._link.flush()
-
-    def end_now(self) -> None:
-        """Queue the end; the link writes it with what is queued before it."""
         if self._error is None and not self._sent_end:
             self._sent_end = True
             self._link.mux.end(self.id)
+        self._link.flush()
 
     def cancel(self) -> None:
         self._link.mux.cancel(self.id)
@@ -219,8 +206,6 @@ class PeerStream:
             self._link.mux.consumed(self.id, inbound)
         elif self._take is not None:
             self._take(self._read(inbound))
-        elif self._answer is not None:
-            self._give(self._read(inbound))
         else:
             self._inbox.append(inbound)
             self._arrived.unpark_all()
@@ -228,21 +213,14 @@ class PeerStream:
     def finish(self) -> None:
         """The peer ended its side."""
         self._ended = True
-        self._give(None)
         self._arrived.unpark_all()
 
     def break_off(self, error: MeshdError) -> None:
         """Abort both directions. The first error wins."""
         if self._error is None:
             self._error = error
-            self._give(error)
         self._arrived.unpark_all()
         self._link.room.unpark_all()
-
-    def _give(self, what: Message | MeshdError | None) -> None:
-        answer, self._answer = self._answer, None
-        if answer is not None:
-            answer(what)
 
     def _read_no_more(self) -> None:
         """Discard unread and future messages. Their credit is returned, or the peer could not even send END."""
@@ -254,7 +232,6 @@ class PeerStream:
 
     def _leave(self) -> None:
         """Abandon the stream; queued data is still sent."""
-        self._answer = None
         self._read_no_more()
         self.break_off(StreamCancelled("this side left the stream"))
         self._link.prune()
@@ -317,7 +294,6 @@ class PeerLink:
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
-        self._pong: Mapping[str, Any] = {}
         self._watchers = 0
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
@@ -344,10 +320,6 @@ class PeerLink:
     @property
     def rtt_ms(self) -> float | None:
         return self._rtt_ms
-
-    @property
-    def pong(self) -> Mapping[str, Any]:
-        return self._pong
 
     @property
     def usable(self) -> bool:
@@ -390,23 +362,14 @@ class PeerLink:
         finally:
             self._watchers -= 1
 
-    async def open(self, first: Message, *, bulk: bool = False, last: bool = False) -> PeerStream:
-        """Open a stream. With ``last``, END is sent together with the message.
-
-        Raises LinkLost, Busy (too many streams), ValueError (a message above a cap).
-        """
+    async def open(self, first: Message, *, bulk: bool = False) -> PeerStream:
+        """Open a stream. Raises LinkLost, Busy (too many streams), ValueError (a message above a cap)."""
         await trio.lowlevel.checkpoint_if_cancelled()
         if bulk and self.bulk_link is not None:
-            return await (await self.bulk_link()).open(first, last=last)
-        return self.start(first, last=last)
-
-    def start(self, first: Message, *, last: bool = False) -> PeerStream:
-        """Synchronous `open` on this connection. Raises the same errors."""
+            return await (await self.bulk_link()).open(first)
         self.check()
         stream = PeerStream(self, self.mux.open(first), None)
         self._streams[stream.id] = stream
-        if last:
-            stream.end_now()
         self.flush()
         return stream
 
@@ -563,20 +526,19 @@ class PeerLink:
                 self._streams[stream].break_off(StreamCancelled(f"{self._peer[:8]} cancelled the stream"))
             case Pinged(nonce):
                 self.mux.pong(nonce, {})
-            case Ponged(nonce, state):
-                self._ponged(nonce, state)
+            case Ponged(nonce):
+                self._ponged(nonce)
             case GoingAway(reason):
                 self._goaway = reason
             case _:
                 pass  # event for an unknown stream
 
-    def _ponged(self, nonce: int, state: Mapping[str, Any]) -> None:
+    def _ponged(self, nonce: int) -> None:
         sent_at = self._sent_at.get(nonce)
         self._sent_at = {later: at for later, at in self._sent_at.items() if later > nonce}
         if sent_at is not None:
             sample_ms = (trio.current_time() - sent_at) * 1000
             self._rtt_ms = sample_ms if self._rtt_ms is None else 0.75 * self._rtt_ms + 0.25 * sample_ms
-        self._pong = state
 
     def prune(self) -> None:
         """Forget streams that both ends finished, once all that came on them is handed over."""

@@ -1,6 +1,6 @@
 """Stream multiplexing, flow control and reassembly: a sans-I/O state machine for either end of a link.
 
-A trio link drives it from its loop (`link.py`), an engine worker from a reader thread under its own lock.
+`link.py` drives it on trio.
 
 Invariants:
 * The dialler opens odd stream ids and the acceptor even ones, each in rising order.

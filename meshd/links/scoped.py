@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from meshd.links.codec import convert_untrusted
 from meshd.links.interface import Link, Links, Message, Stream
@@ -59,10 +59,6 @@ class _ScopedLink:
     @property
     def rtt_ms(self) -> float | None:
         return self.link.rtt_ms
-
-    @property
-    def pong(self) -> Mapping[str, Any]:
-        return self.link.pong
 
     def watch(self) -> AbstractAsyncContextManager[None]:
         return self.link.watch()

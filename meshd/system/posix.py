@@ -38,7 +38,6 @@ __all__ = [
     "replace",
     "restart",
     "resume",
-    "send_nowait",
     "socket_read",
     "socket_write",
     "suspend",
@@ -233,11 +232,3 @@ def limit_memory(size: int) -> None:
 # I/O on a non-blocking socket by its number. Every token passes here, so there is no wrapper.
 socket_read: Final = os.read
 socket_write: Final = os.write
-
-
-def send_nowait(sock: socket.socket, data: bytes) -> int:
-    """Send what a blocking socket takes at once, and return the count. Always 0 on macOS, whose send ignores MSG_DONTWAIT."""
-    try:
-        return 0 if sys.platform == "darwin" else sock.send(data, socket.MSG_DONTWAIT)
-    except BlockingIOError:
-        return 0

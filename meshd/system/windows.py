@@ -43,7 +43,6 @@ __all__ = [
     "replace",
     "restart",
     "resume",
-    "send_nowait",
     "socket_read",
     "socket_write",
     "suspend",
@@ -304,8 +303,3 @@ def socket_write(number: int, data: bytes | bytearray | memoryview, /) -> int:
         return sock.send(data)
     finally:
         sock.detach()
-
-
-def send_nowait(sock: socket.socket, data: bytes) -> int:  # noqa: ARG001
-    """Always 0: there is no MSG_DONTWAIT."""
-    return 0

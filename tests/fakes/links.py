@@ -8,9 +8,8 @@ to, kind).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any
 
 import trio
 
@@ -153,10 +152,6 @@ class FakeLink:
     @property
     def rtt_ms(self) -> float | None:
         return self._net.latency_s * 2000.0
-
-    @property
-    def pong(self) -> Mapping[str, Any]:
-        return {}
 
     @asynccontextmanager
     async def _watching(self) -> AsyncIterator[None]:

@@ -12,15 +12,14 @@ import msgpack
 
 from meshd import system
 from meshd.errors import ModelRefused
-from meshd.inference.engine import Ran, Run
+from meshd.inference.engine import EngineHealth, Ran, Run
 from meshd.inference.worker import messages, process
 from meshd.inference.worker.link import Withdrawn, WorkerCall, WorkerLink
-from meshd.links.interface import Message
 
 
 def main() -> None:
     withdrawn = 0
-    link = WorkerLink(system.worker_socket(sys.argv[1]), lambda: {"tick": 7, "counters": {"runs": withdrawn}})
+    link = WorkerLink(system.worker_socket(sys.argv[1]), lambda: EngineHealth(tick=7, counters={"runs": withdrawn}))
     link.start()
     print("a fake worker starts", file=sys.stderr)
     while True:
@@ -41,11 +40,9 @@ def answer(link: WorkerLink, call: WorkerCall) -> None:
                 print("the tensor was too heavy", file=sys.stderr, flush=True)
                 os._exit(3)
             if run.session != "hang":
-                link.reply(call.stream, Ran(run.rows).message())
+                link.reply(call.number, Ran(run.rows).message())
         case _:
-            link.reply(
-                call.stream, Message(messages.Rows.KIND, body=msgpack.unpackb(call.message.body).get("rows", b""))
-            )
+            link.reply(call.number, messages.Rows(msgpack.unpackb(call.message.body).get("rows", b"")).message())
 
 
 def load(link: WorkerLink, call: WorkerCall) -> None:
@@ -54,14 +51,14 @@ def load(link: WorkerLink, call: WorkerCall) -> None:
             print("no such instruction", file=sys.stderr, flush=True)
             os._exit(1)
         case "refuse":
-            link.fail(call.stream, ModelRefused("layer 3 is not finite"))
+            link.fail(call.number, ModelRefused("layer 3 is not finite"))
         case "stall":
             time.sleep(600)
         case _:
             for part in (0.0, 0.5, 1.0):
-                link.send(call.stream, messages.LoadProgress(part).message())
+                link.reply(call.number, messages.LoadProgress(part).message())
             loaded = messages.Loaded("bf16", "fake", True, 2, 9, 0.5, 1.5, 0, ("slow",))
-            link.reply(call.stream, loaded.message())
+            link.reply(call.number, loaded.message())
 
 
 def load_counting(_config: messages.WorkerConfig, _progress: process.Progress) -> tuple[Any, messages.Loaded]:

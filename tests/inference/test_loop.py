@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -23,16 +24,13 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import EngineHealth, Opening, Ran, Run, Sampling
+from meshd.inference.engine import Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.sessions import SILENT_S
 from meshd.inference.worker.stage import Item, residual_untrusted
-from meshd.links.codec import (
-    convert_untrusted,
-)
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -130,6 +128,7 @@ class Desk:
     errors: dict[int, Exception] = field(default_factory=dict)
     next_stream: int = 1
     waiting: int = 0
+    corked = staticmethod(nullcontext)
 
     def take(self, timeout_s: float) -> Sequence[WorkerCall | Withdrawn]:
         taken = list(self.inbox)
@@ -452,7 +451,7 @@ def test_silent_sessions_end_and_vitals_tell() -> None:
     bench.turns()
     assert (bench.vitals.sessions, bench.vitals.runs, bench.vitals.rows) == (1, 1, 3)
     assert bench.vitals.tokens_per_s > 0
-    assert convert_untrusted(bench.vitals.snapshot(), EngineHealth).kv_used_bytes == 300
+    assert bench.vitals.snapshot().kv_used_bytes == 300
     tick = bench.vitals.tick
     bench.now = SILENT_S
     bench.turns()

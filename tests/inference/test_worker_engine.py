@@ -15,11 +15,11 @@ import trio
 import trio.testing
 
 from meshd import system
-from meshd.errors import DoesNotFit, EngineFailed, MeshdError, ModelRefused
+from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelRefused
 from meshd.inference.engine import Ran, Run
 from meshd.inference.engines import ENGINES
 from meshd.inference.supervisor import compute
-from meshd.inference.worker import client
+from meshd.inference.worker import client, rpc
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions, config_for
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
@@ -134,6 +134,38 @@ def test_a_kill_from_outside_is_told() -> None:
         async with worker() as engine:
             os.kill(engine.pid, signal.SIGKILL)
             assert "out of memory?" in await engine.closed()
+
+    within(scenario)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc, "MAX_UNSENT_BYTES", 4 * MB)
+    monkeypatch.setattr(client, "_DYING_S", 0.1)
+
+    async def scenario() -> None:
+        async with worker() as engine:
+            os.kill(engine.pid, signal.SIGSTOP)
+            told: list[Ran | MeshdError] = []
+            for _ in range(8):
+                engine.submit(run_of("a", bytes(MB)), told.append)
+            assert [type(what) for what in told] == [Busy] * 3
+            monkeypatch.setattr(rpc, "SILENT_S", 1)
+            await engine.closed()
+            await trio.testing.wait_all_tasks_blocked()
+            assert [type(what) for what in told[3:]] == [EngineFailed] * 5
+
+    within(scenario)
+
+
+def test_large_calls_and_answers_pass_each_other() -> None:
+    async def scenario() -> None:
+        async def echo(rows: bytes) -> None:
+            assert await engine.lm_head(rows, 1) == rows
+
+        async with worker() as engine, trio.open_nursery() as nursery:
+            for number in range(8):
+                nursery.start_soon(echo, bytes([number]) * (3 * MB if number % 2 else 1))
 
     within(scenario)
 

@@ -243,38 +243,34 @@ def test_bytes_that_are_no_frames_close_the_link() -> None:
     run(test)
 
 
-def test_pings_measure_bring_a_workers_state_and_hurry_while_watched() -> None:
-    state = {"tick": 1}
-
+def test_pings_measure_and_hurry_while_watched() -> None:
     async def work(stream: trio.abc.ReceiveStream, answers: trio.abc.SendStream) -> None:
         mux = Multiplexer(dialler=False)
         async for raw in stream:
             for event in mux.receive_untrusted(raw):
                 assert isinstance(event, Pinged)
-                mux.pong(event.nonce, state)
+                mux.pong(event.nonce, {})
             await answers.send_all(mux.next_bytes())
 
     async def test() -> None:
         left, right = trio.testing.memory_stream_pair()
         link = PeerLink(left, Multiplexer(dialler=True), B, accept=PeerStream.cancel)
 
-        async def until(tick: int) -> float:
-            start = trio.current_time()
-            while link.pong != {"tick": tick}:
+        async def next_pong() -> float:
+            start, heard = trio.current_time(), link.last_heard
+            while link.last_heard == heard:
                 await trio.sleep(0.01)
             return trio.current_time() - start
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.run)
             nursery.start_soon(work, right, right)
-            await until(1)
+            await trio.testing.wait_all_tasks_blocked()
             assert link.rtt_ms is not None
-            state["tick"] = 2
-            assert await until(2) > 1
+            assert await next_pong() > 1
             async with link.watch():
                 await trio.testing.wait_all_tasks_blocked()
-                state["tick"] = 3
-                assert await until(3) < 0.5
+                assert await next_pong() < 0.5
             assert trio.current_time() - link.last_heard < 0.5
             nursery.cancel_scope.cancel()
 

@@ -94,22 +94,3 @@ def test_an_offer_is_refused_when_it_would_wait_or_cannot_be() -> None:
             assert not stream.offer(Message("next"))
 
     run(test)
-
-
-def test_a_message_and_its_end_travel_together() -> None:
-    async def answer(stream: PeerStream) -> None:
-        with stream:
-            first = stream.first()
-            assert first is not None
-            assert await stream.receive() is None
-            await stream.send(first)
-            await stream.end()
-
-    async def test() -> None:
-        async with ends(answer) as pair:
-            with await pair.dialler.open(Message("ask", {"n": 1}), last=True) as stream:
-                reply = await stream.receive()
-                assert reply is not None
-                assert reply.head == {"n": 1}
-
-    run(test)

@@ -135,9 +135,3 @@ def test_a_child_gets_one_end_of_a_socketpair():
         assert system.socket_write(ours.fileno(), memoryview(b"rows")) == 4
         ours.close()
         assert child.stdout.read() == "b'rows'\n"
-
-
-def test_send_nowait_returns_when_the_reader_sleeps():
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        assert 0 in (system.send_nowait(ours, bytes(1 << 20)) for _ in range(100))

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     """Load a llama.cpp stage."""
-    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # brings numpy: PINGs are answered meanwhile
+    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
 
     stage = LlamaStage(
         Path(config.folder),

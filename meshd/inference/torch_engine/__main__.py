@@ -25,7 +25,7 @@ _KEPT_PRODUCTS = 48  # oneDNN primitives, 0.6 MB each; the default is 1024
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
     """Load a torch stage."""
-    from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # seconds of import: PINGs are answered meanwhile
+    from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
     from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
     from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
 

@@ -14,6 +14,7 @@ import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -39,14 +40,10 @@ from meshd.inference.engine import (
 from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
-from meshd.links.codec import (
-    Packed,
-    convert_untrusted,
-)
-from meshd.links.interface import Message, Stream
-from meshd.links.link import LinkTiming, PeerLink, PeerStream
-from meshd.links.multiplex import Multiplexer
-from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, SessionId
+from meshd.inference.worker.rpc import WorkerRpc
+from meshd.links.codec import Packed
+from meshd.links.interface import Message
+from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 _STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this long to page in
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
@@ -54,9 +51,6 @@ _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
-_TIMING: Final = LinkTiming(idle_ping_s=0.25, idle_silence_s=30.0)
-"""A ping costs 0.1 ms, and the hop passes on the latest result in its own pongs. Load can silence a local process briefly; half a
-minute of silence means it is stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,12 +129,11 @@ def _default_threads() -> int:
 class WorkerEngine:
     """`Engine` backed by a worker process. Make it with `WorkerEngine.spawn`."""
 
-    def __init__(self, child: Child, link: PeerLink, info: EngineInfo) -> None:
+    def __init__(self, child: Child, link: WorkerRpc, info: EngineInfo) -> None:
         self._child = child
         self._link = link
         self._info = info
         self._closing = False
-        self._orphans: dict[int, Settle] = {}  # runs whose link broke, awaiting the worker's exit reason
 
     @classmethod
     async def spawn(
@@ -166,13 +159,7 @@ class WorkerEngine:
         except OSError as error:
             raise EngineFailed(f"the engine worker did not start: {error}") from error
         try:
-            link = PeerLink(
-                child.stream,
-                Multiplexer(dialler=True),
-                NodeId("engine"),
-                accept=PeerStream.cancel,  # a worker never opens a stream
-                timing=_TIMING,
-            )
+            link = WorkerRpc(child.stream)
             nursery.start_soon(_serve, link, child)
             loaded = await _load(child, link, config, progress)
         except BaseException:
@@ -191,9 +178,7 @@ class WorkerEngine:
             rewinds=loaded.rewinds,
             layout=loaded.layout,
         )
-        engine = cls(child, link, info)
-        nursery.start_soon(engine._settle_orphans)
-        return engine
+        return cls(child, link, info)
 
     @property
     def info(self) -> EngineInfo:
@@ -205,12 +190,9 @@ class WorkerEngine:
         return self._child.pid
 
     def health(self) -> EngineHealth:
-        try:
-            health = convert_untrusted(self._link.pong, EngineHealth)
-        except BadFrame:
-            health = EngineHealth()
+        health = self._link.health
         if self._alive:
-            # Pings go out four times a second; longer silence counts as busy time.
+            # Heartbeats come four times a second; longer silence counts as busy time.
             silent_ms = (trio.current_time() - self._link.last_heard) * 1e3
             return health if silent_ms < _SILENT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
         return replace(health, alive=False, busy_ms=0.0, reason=self._why())
@@ -221,38 +203,20 @@ class WorkerEngine:
         return self._why()
 
     def submit(self, run: Run, settle: Settle) -> Withdraw:
-        stream: PeerStream | None = None
-
-        def answer(reply: Message | MeshdError | None) -> None:
-            if isinstance(reply, LinkLost) and self._alive:
-                self._orphans[id(run)] = settle
-            else:
-                settle(self._outcome(reply))
-
-        def withdraw() -> None:
-            self._orphans.pop(id(run), None)
-            if stream is not None:
-                stream.cancel()
-
         try:
-            stream = self._link.start(run.message(), last=True)
-            stream.tell(answer)
+            number = self._link.call(run.message(), lambda reply: settle(self._outcome(reply)))
         except MeshdError as error:
-            answer(error)
-        return withdraw
+            settle(self._outcome(error))
+            return _nothing
+        return partial(self._link.withdraw, number)
 
-    def _outcome(self, reply: Message | MeshdError | None) -> Ran | MeshdError:
-        if reply is None or isinstance(reply, LinkLost):
+    def _outcome(self, reply: Message | MeshdError) -> Ran | MeshdError:
+        if isinstance(reply, LinkLost):
             return EngineFailed(f"the engine worker is gone: {self._why()}")
         try:
             return Ran.read_untrusted(reply) if isinstance(reply, Message) else reply
         except BadFrame as error:
             return error
-
-    async def _settle_orphans(self) -> None:
-        await self._child.gone.wait()
-        while self._orphans:
-            self._orphans.popitem()[1](self._outcome(None))
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
         """Read in pieces: the rows of a long prompt are more than one message may hold."""
@@ -306,7 +270,7 @@ class WorkerEngine:
         if not self._alive:
             return
         with contextlib.suppress(MeshdError):  # the session is then evicted later, as idle
-            self._link.start(notice.message(), last=True).tell(_nothing)
+            self._link.call(notice.message(), _nothing)
 
     async def aclose(self) -> None:
         self._closing = True
@@ -323,58 +287,36 @@ class WorkerEngine:
         if not self._alive:
             raise EngineFailed(f"the engine worker is gone: {self._why()}")
         try:
-            reply = await _ask(self._link, message)
+            return await self._link.ask(message)
         except LinkLost:
-            await _last_words(self._child)
             raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
-        if reply is None:
-            raise EngineFailed(f"the engine worker did not answer a {message.kind}")
-        return reply
 
 
-async def _serve(link: PeerLink, child: Child) -> None:
-    """Run the link, then stop the worker."""
-    await link.run()
-    await _last_words(child)
-
-
-async def _last_words(child: Child) -> None:
-    """Let a worker whose link broke exit by itself, to keep its exit reason; then kill it."""
-    with trio.CancelScope(shield=True):
+async def _serve(link: WorkerRpc, child: Child) -> None:
+    """Run the link. Then let the worker exit by itself, to keep its exit reason, or kill it; and fail the calls that are left."""
+    try:
+        await link.run()
         with trio.move_on_after(_DYING_S):
             await child.gone.wait()
         child.kill()
         await child.gone.wait()
-
-
-async def _ask(link: PeerLink, message: Message) -> Message | None:
-    """One call: a stream with one message and at most one answer. Raises LinkLost or the worker's error."""
-    with await link.open(message, last=True) as stream:
-        return await stream.receive()
+    finally:
+        link.fail_all()
 
 
 async def _load(
-    child: Child, link: PeerLink, config: messages.WorkerConfig, progress: Callable[[float], None]
+    child: Child, link: WorkerRpc, config: messages.WorkerConfig, progress: Callable[[float], None]
 ) -> messages.Loaded:
-    try:
-        with await link.open(config.message(), last=True) as stream:
-            return await _loaded(stream, progress)
-    except trio.TooSlowError:
-        raise EngineFailed(f"loading layers {config.layers} made no progress for {_STALLED_S:.0f} s") from None
-    except LinkLost:
-        await _last_words(child)
-        raise EngineFailed(f"the engine worker died while loading layers {config.layers}: {child.reason}") from None
-
-
-async def _loaded(stream: Stream, progress: Callable[[float], None]) -> messages.Loaded:
-    while True:
-        with trio.fail_after(_STALLED_S):
-            message = await stream.receive()
-        if message is None:
-            raise LinkLost("the engine worker said nothing")
-        if message.kind != messages.LoadProgress.KIND:
-            return messages.Loaded.read_untrusted(message)
+    def advanced(message: Message) -> None:
+        stalled.deadline = trio.current_time() + _STALLED_S
         progress(min(1.0, messages.LoadProgress.read_untrusted(message).part))
+
+    with trio.move_on_after(_STALLED_S) as stalled:
+        try:
+            return messages.Loaded.read_untrusted(await link.ask(config.message(), advanced))
+        except LinkLost:
+            raise EngineFailed(f"the engine worker died while loading layers {config.layers}: {child.reason}") from None
+    raise EngineFailed(f"loading layers {config.layers} made no progress for {_STALLED_S:.0f} s")
 
 
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
@@ -397,5 +339,5 @@ def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
     }
 
 
-def _nothing(_answer: Message | MeshdError | None) -> None:
-    """A dropped session has no answer."""
+def _nothing(*_answer: object) -> None:
+    """A notice has no answer, and a refused run nothing to withdraw."""

@@ -1,176 +1,138 @@
-"""The worker's end of the socketpair: peer framing on a reader and a writer thread, and the health counters.
+"""The worker's end of the socketpair, and the health counters.
 
-The reader thread decodes frames, answers PING at once (so a worker deep in a matrix product is *busy*, not silent) and queues
-whole messages. A sending thread writes what the socket accepts without blocking, nearly always everything. The writer thread
-sends the rest. Only the computing thread calls `take`, `reply` and `fail`; those never block on the socket, so a daemon that
-reads slowly cannot stop the arithmetic.
+The computing thread reads and writes the socket itself, because waking a second thread would cost every token. A heartbeat thread
+sends the counters, so a worker deep in a matrix product is *busy*, not silent. The daemon always reads, so writes may block.
 
-Invariants: one lock guards the multiplexer and the queue; what may be queued is bounded by the multiplexer (streams, unread
-bytes). EOF or a malformed frame closes the link: `take` then raises EOFError.
+Invariants: the daemon bounds the calls in flight. EOF or a malformed frame closes the link: `take` then raises EOFError.
 """
 
 from __future__ import annotations
 
+import contextlib
+import select
 import socket
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from msgspec import Struct
 
-from meshd import system
 from meshd.errors import BadFrame
+from meshd.inference.engine import EngineHealth
 from meshd.inference.scheduler import Rate
+from meshd.inference.worker import framing
+from meshd.links.codec import pack
+from meshd.links.fault import to_err
 from meshd.links.interface import Message
-from meshd.links.multiplex import Arrived, Cancelled, Event, Multiplexer, Pinged, StreamFailed, StreamOpened
 
-_RECEIVE_BYTES = 256 << 10
+_READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
+_HEARTBEAT_S: Final = 0.25
+_REST_S: Final = 0.05  # how long the rest of a frame is awaited: later calls wait behind it
 
 
 class WorkerCall(Struct, frozen=True):
-    """A request; answer it on ``stream``. ``arrived`` is monotonic seconds."""
+    """A request; answer it by its ``number``. ``arrived`` is on `time.perf_counter`."""
 
-    stream: int
+    number: int
     message: Message
     arrived: float
 
 
 class Withdrawn(Struct, frozen=True):
-    """The daemon cancelled the call on ``stream``."""
+    """The daemon cancelled a call."""
 
-    stream: int
+    number: int
 
 
 class WorkerLink:
     """A worker's link to the daemon.
 
-    Both callbacks run in the reader thread. ``state`` builds the PONG payload and must be fast and lock-free. ``on_end`` is
-    called when the daemon is gone, because a busy worker would not notice.
+    Both callbacks run in the heartbeat thread. ``health`` must be fast and lock-free. ``on_end`` is called when the daemon is
+    gone, because a busy worker would not notice.
     """
 
     def __init__(
-        self,
-        sock: socket.socket,
-        state: Callable[[], Mapping[str, Any]],
-        on_end: Callable[[], None] = lambda: None,
+        self, sock: socket.socket, health: Callable[[], EngineHealth], on_end: Callable[[], None] = lambda: None
     ) -> None:
-        self._socket = sock
-        self._state = state
-        self._on_end = on_end
-        self._mux = Multiplexer(dialler=False)
-        self._queue: deque[WorkerCall | Withdrawn] = deque()
-        self._closed = False
-        self._rest = b""  # taken from the multiplexer, not yet written
-        self._writing = False  # the writer thread is in the socket
-        lock = threading.Lock()
-        self._arrived = threading.Condition(lock)
-        self._writable = threading.Condition(lock)
+        self._socket, self._health, self._on_end = sock, health, on_end
+        self._decoder = framing.CallDecoder()
+        self._arrivals: list[WorkerCall | Withdrawn] = []
+        self._held: list[bytes] | None = None  # answers, while the link is corked
+        self._writing = threading.Lock()
 
     def start(self) -> None:
-        """Start the threads; they end with the socket."""
-        for work in (self._read, self._write):
-            threading.Thread(target=work, name=f"link-{work.__name__}", daemon=True).start()
+        """Start the heartbeat; it ends with the socket."""
+        threading.Thread(target=self._beat, name="heartbeat", daemon=True).start()
 
     @property
     def waiting(self) -> int:
-        """How many messages `take` has not seen yet."""
-        return len(self._queue)
+        """How many messages `take` has not seen yet. Raises EOFError."""
+        self._read(0.0)
+        return len(self._arrivals)
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
         """What arrived, waiting up to ``timeout_s`` for the first. Raises EOFError once the daemon is gone."""
-        with self._arrived:
-            if not self._queue and not self._closed and timeout_s > 0:
-                self._arrived.wait(timeout_s)
-            if self._closed:
-                raise EOFError
-            taken = list(self._queue)
-            self._queue.clear()
-            return taken
+        self._read(0.0 if self._arrivals else timeout_s)
+        taken, self._arrivals = self._arrivals, []
+        return taken
 
-    def send(self, stream: int, message: Message) -> None:
-        """Send a message and keep the stream open."""
-        with self._writable:
-            self._mux.send(stream, message)
-            self._flush()
+    def reply(self, number: int, message: Message | None = None) -> None:
+        """Send the answer to a call, or a `LoadProgress` before it."""
+        frame = framing.encode(number, 0.0, message or framing.DONE)
+        if self._held is None:
+            self._write(frame)
+        else:
+            self._held.append(frame)
 
-    def reply(self, stream: int, message: Message | None = None) -> None:
-        """Send the answer and end the stream."""
-        with self._writable:
-            if message is not None:
-                self._mux.send(stream, message)
-            self._mux.end(stream)
-            self._flush()
-
-    def fail(self, stream: int, error: Exception) -> None:
+    def fail(self, number: int, error: Exception) -> None:
         """Answer with an error."""
-        with self._writable:
-            self._mux.fail(stream, error)
-            self._flush()
+        self.reply(number, Message(framing.FAILED, body=pack(to_err(number, error))))
 
-    def _close(self) -> None:
-        with self._arrived:
-            self._closed = True
-            self._arrived.notify_all()
-            self._writable.notify_all()
-
-    def _read(self) -> None:
+    @contextlib.contextmanager
+    def corked(self) -> Iterator[None]:
+        """Send the answers of this block in one write, which wakes the daemon once."""
+        held = self._held = []
         try:
-            while data := self._socket.recv(_RECEIVE_BYTES):
-                with self._arrived:
-                    for event in self._mux.receive_untrusted(data):
-                        self._take_event(event)
-                    self._arrived.notify()
-                    self._flush()
-        except (OSError, BadFrame):
-            pass  # the daemon is gone or sent a malformed frame
+            yield
         finally:
-            self._close()
-            self._on_end()
+            self._held = None
+            if held:
+                self._write(b"".join(held))
 
-    def _take_event(self, event: Event) -> None:
-        match event:
-            case Pinged(nonce):
-                self._mux.pong(nonce, self._state())
-            case StreamOpened(stream, inbound) | Arrived(stream, inbound):
-                self._mux.consumed(stream, inbound)
-                self._queue.append(WorkerCall(stream, inbound.message, time.perf_counter()))
-            case Cancelled(stream) | StreamFailed(stream):
-                self._queue.append(Withdrawn(stream))
-            case _:
-                pass
-
-    def _flush(self) -> None:
-        """Under the lock: write what the socket takes now, leave the rest to the writer thread."""
-        while not self._writing and (data := self._rest or self._mux.next_bytes()):
-            try:
-                sent = system.send_nowait(self._socket, data)
-            except OSError:
-                return  # the reader finds the end of the socket and closes
-            self._rest = data[sent:]
-            if self._rest:
-                self._writable.notify()
-                return
-
-    def _write(self) -> None:
+    def _read(self, timeout_s: float) -> None:
         try:
-            while True:
-                with self._writable:
-                    self._writing = False
-                    self._writable.wait_for(lambda: self._closed or self._rest or self._mux.has_output)
-                    if self._closed:
-                        return
-                    data, self._rest, self._writing = self._rest or self._mux.next_bytes(), b"", True
+            while select.select([self._socket], [], [], timeout_s)[0]:
+                if not (data := self._socket.recv(_READ_BYTES)):
+                    raise EOFError
+                for frame in self._decoder.feed_untrusted(data):
+                    withdrawn = frame.message.kind == framing.WITHDRAW.kind
+                    self._arrivals.append(
+                        Withdrawn(frame.call) if withdrawn else WorkerCall(frame.call, frame.message, frame.sent)
+                    )
+                if not self._decoder.partial:
+                    return
+                timeout_s = _REST_S
+        except (OSError, BadFrame) as error:
+            raise EOFError from error
+
+    def _write(self, data: bytes) -> bool:
+        """False: the daemon is gone, which the next read finds too."""
+        try:
+            with self._writing:
                 self._socket.sendall(data)
         except OSError:
-            pass  # as in _read
-        finally:
-            self._close()
+            return False
+        return True
+
+    def _beat(self) -> None:
+        while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(self._health())))):
+            time.sleep(_HEARTBEAT_S)
+        self._on_end()
 
 
 # --- health -----------------------------------------------------------------------------------------------------------
-# The computing thread writes these, and the reader thread reads them for PONG. The values are immutable, so no lock is needed.
+# The computing thread writes these, and the heartbeat thread reads them. The values are immutable, so no lock is needed.
 # ``tick`` counts loop turns, idle ones too. With ``busy_ms`` it distinguishes a long computation from a stuck one.
 
 
@@ -208,18 +170,18 @@ class Vitals:
         self._rate.add(tokens, now)
         self.tokens_per_s = self._rate.per_s(now)
 
-    def snapshot(self) -> dict[str, Any]:
-        """The fields of `EngineHealth`, which a PONG carries."""
+    def snapshot(self) -> EngineHealth:
+        """What a heartbeat carries."""
         since = self._busy_since
-        return {
-            "tick": self.tick,
-            "busy_ms": 0.0 if since is None else max(0.0, self._clock() - since) * 1e3,
-            "queue_depth": self.queue,
-            "sessions": self.sessions,
-            "kv_used_bytes": self.kv_used,
-            "kv_total_bytes": self.kv_total,
-            "tokens_per_s": self.tokens_per_s,
-            "counters": {
+        return EngineHealth(
+            tick=self.tick,
+            busy_ms=0.0 if since is None else max(0.0, self._clock() - since) * 1e3,
+            queue_depth=self.queue,
+            sessions=self.sessions,
+            kv_used_bytes=self.kv_used,
+            kv_total_bytes=self.kv_total,
+            tokens_per_s=self.tokens_per_s,
+            counters={
                 "runs": self.runs,
                 "rows": self.rows,
                 "need_rows": self.need_rows,
@@ -227,4 +189,4 @@ class Vitals:
                 "evicted": self.evicted,
                 "failed": self.failed,
             },
-        }
+        )

@@ -6,7 +6,7 @@ worker engines share it, so rows are numpy arrays (`stage.py`).
 A lone session over the whole model runs one step ahead: the sampled token is computed during its round trip to the entry. This
 changes only the timing.
 
-Invariants: every call gets exactly one answer on its stream, rows or an error. A bad run never fails its batch: if a batched step
+Invariants: every call gets exactly one answer, rows or an error. A bad run never fails its batch: if a batched step
 raises, each run is retried alone. A withdrawn run is dropped before the next tick.
 """
 
@@ -17,6 +17,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, cast
@@ -67,8 +68,9 @@ class Answers(Protocol):
     @property
     def waiting(self) -> int: ...
     def take(self, timeout_s: float) -> Sequence[WorkerCall | Withdrawn]: ...
-    def reply(self, stream: int, message: Message | None = None) -> None: ...
-    def fail(self, stream: int, error: Exception) -> None: ...
+    def reply(self, number: int, message: Message | None = None) -> None: ...
+    def fail(self, number: int, error: Exception) -> None: ...
+    def corked(self) -> AbstractContextManager[None]: ...
 
 
 @dataclass(slots=True)
@@ -171,7 +173,7 @@ class Loop:
         while True:
             for arrival in arrivals:
                 if isinstance(arrival, Withdrawn):
-                    self._withdraw(arrival.stream)
+                    self._withdraw(arrival.number)
                 else:
                     self._accept(arrival)
             wait_s = self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
@@ -238,11 +240,11 @@ class Loop:
                 case kind if kind in copies.KINDS and self._copies is not None:
                     if kind == Restore.KIND:
                         self._void_ahead()
-                    self._answers.reply(call.stream, self._copies.answer(call.message, self._clock()))
+                    self._answers.reply(call.number, self._copies.answer(call.message, self._clock()))
                 case kind:
                     raise PeerError(f"an engine worker does not know {kind!r}")
         except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
-            self._fail(call.stream, error)
+            self._fail(call.number, error)
 
     def _accept_run(self, call: WorkerCall) -> None:
         run = Run.read_untrusted(call.message)
@@ -255,12 +257,12 @@ class Loop:
         running = _Running(run, rows, call.arrived)
         known = self._take_ahead(running)
         if known is not None or (known := self._known(run, rows)) is not None:
-            self._runs[call.stream] = running
+            self._runs[call.number] = running
             self._put_out(running, known, run.start + 1)
-            self._answer(call.stream, running)
+            self._answer(call.number, running)
             return
-        self._batcher.offer(call.stream, run.session, start=run.start, n=run.n, emit=run.emit, size_bytes=len(run.rows))
-        self._runs[call.stream] = running
+        self._batcher.offer(call.number, run.session, start=run.start, n=run.n, emit=run.emit, size_bytes=len(run.rows))
+        self._runs[call.number] = running
         if run.n <= self._batcher.limits.short_rows:
             self._window.arrived(run.session, call.arrived)
 
@@ -274,9 +276,8 @@ class Loop:
             and run.n == run.emit == 1
             and session.latest[0] == run.start == session.state.have - 1
         ):
-            last = session.latest[
-                1
-            ]  # a failover sends the step again, and a recurrent state would be lost by going back
+            # A failover sends the step again, and a recurrent state would be lost by going back.
+            last = session.latest[1]
         if last is None or last.drawn != (run.sampling is not None) or not np.array_equal(last.row, rows):
             return None
         return last.output
@@ -306,16 +307,16 @@ class Loop:
             tokens=opening.reserve_tokens,
             now=self._clock(),
         )
-        self._answers.reply(call.stream, messages.Positions(have).message())
+        self._answers.reply(call.number, messages.Positions(have).message())
 
     def _drop(self, call: WorkerCall) -> None:
         session = messages.DropSession.read_untrusted(call.message).session
-        for stream in self._batcher.of_session(session):
-            self._fail(stream, NeedRows(0))
+        for number in self._batcher.of_session(session):
+            self._fail(number, NeedRows(0))
         self._void_ahead()
         self._sessions.drop(session)
         self._masks.drop(session)
-        self._answers.reply(call.stream)
+        self._answers.reply(call.number)
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)
@@ -323,15 +324,15 @@ class Loop:
         if found is None:
             raise NeedRows(0)
         rows = self._stage.boundary(found.state, ask.start, ask.start + ask.n)
-        self._answers.reply(call.stream, messages.Rows(row_bytes(rows)).message())
+        self._answers.reply(call.number, messages.Rows(row_bytes(rows)).message())
 
-    def _withdraw(self, stream: int) -> None:
-        self._batcher.remove(stream)
-        self._runs.pop(stream, None)
-        self._stateless = deque(call for call in self._stateless if call.stream != stream)
+    def _withdraw(self, number: int) -> None:
+        self._batcher.remove(number)
+        self._runs.pop(number, None)
+        self._stateless = deque(call for call in self._stateless if call.number != number)
 
-    def _fail(self, stream: int, error: Exception) -> None:
-        self._withdraw(stream)
+    def _fail(self, number: int, error: Exception) -> None:
+        self._withdraw(number)
         if isinstance(error, NeedRows):
             self._vitals.need_rows += 1
         elif isinstance(error, Busy):
@@ -341,7 +342,7 @@ class Loop:
         if not isinstance(error, MeshdError):
             traceback.print_exception(error, file=sys.stderr)
             error = EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
-        self._answers.fail(stream, error)
+        self._answers.fail(number, error)
 
     # --- one step ahead ---------------------------------------------------------------------------------------------
 
@@ -424,12 +425,13 @@ class Loop:
         if rows >= BLOCK_ROWS:
             self._ms_64 += _NEWEST * (took_ms * 64 / rows - self._ms_64)
         tokens = 0
-        for (piece, item), output in zip(ready, outputs, strict=True):
-            tokens += max(0, item.start + item.n - max(item.start, item.prompt_len))
-            try:
-                self._emit(piece, output, began, took_ms, len(ready))
-            except Exception as error:  # noqa: BLE001  # as in _accept
-                self._fail(piece.tag, error)
+        with self._answers.corked():
+            for (piece, item), output in zip(ready, outputs, strict=True):
+                tokens += max(0, item.start + item.n - max(item.start, item.prompt_len))
+                try:
+                    self._emit(piece, output, began, took_ms, len(ready))
+                except Exception as error:  # noqa: BLE001  # as in _accept
+                    self._fail(piece.tag, error)
         return tokens
 
     def _item(self, piece: Slice[int]) -> Item:
@@ -480,14 +482,14 @@ class Loop:
         else:
             running.emitted.append(output)
 
-    def _answer(self, stream: int, running: _Running) -> None:
+    def _answer(self, number: int, running: _Running) -> None:
         rows = b"".join(map(row_bytes, running.emitted))
         waited_ms = ((running.began or running.arrived) - running.arrived) * 1e3
         ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch)
         self._vitals.runs += 1
-        del self._runs[stream]
+        del self._runs[number]
         self._drawn = running if running.run.n == len(running.choices) == 1 else None
-        self._answers.reply(stream, ran.message())
+        self._answers.reply(number, ran.message())
 
     def _compute_stateless(self, call: WorkerCall) -> None:
         try:
@@ -497,9 +499,9 @@ class Loop:
                 messages.LmHead.KIND: self._lm_head,
             }
             rows = compute[call.message.kind](call.message)
-            self._answers.reply(call.stream, messages.Rows(row_bytes(rows)).message())
+            self._answers.reply(call.number, messages.Rows(row_bytes(rows)).message())
         except Exception as error:  # noqa: BLE001  # as in _accept
-            self._fail(call.stream, error)
+            self._fail(call.number, error)
 
     def _embed(self, message: Message) -> Array:
         ask = messages.Embed.read_untrusted(message)

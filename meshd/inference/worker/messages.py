@@ -1,6 +1,6 @@
 """The messages between a daemon and its engine worker, beside `Run`, `Ran` and `Opening` of the engine contract.
 
-Both ends import this module, so it imports neither torch nor trio. One stream carries one call: a request, then one reply or an
+Both ends import this module, so it imports neither torch nor trio. A call (`framing.py`) is a request, then one reply or an
 error. Only a `WorkerConfig` is answered with any number of `LoadProgress` before `Loaded`.
 """
 
@@ -11,13 +11,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from meshd.inference.engine import SessionName
-from meshd.links.codec import (
-    MAX_POSITION,
-    Amount,
-    Packed,
-    Payload,
-    Position,
-)
+from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -83,7 +77,7 @@ class Positions(Packed, frozen=True):
 
 
 class DropSession(Packed, frozen=True):
-    """`Engine.drop`. The reply is the end of the stream."""
+    """`Engine.drop`."""
 
     KIND = "drop"
 
@@ -91,7 +85,7 @@ class DropSession(Packed, frozen=True):
 
 
 class EndCopy(Packed, frozen=True):
-    """`Engine.end_copy`. The reply is the end of the stream."""
+    """`Engine.end_copy`."""
 
     KIND = "end_copy"
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], "tuple[Stage, messages.Loaded]"]
-"""Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: PINGs are answered meanwhile."""
+"""Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
@@ -43,14 +43,14 @@ def serve(arguments: list[str], load: Load) -> int:
         call = _first_call(link)
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            stage, loaded = load(config, _Progress(link, call.stream))
+            stage, loaded = load(config, _Progress(link, call.number))
             loop = _loop(stage, loaded, link, config, vitals)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
-            link.fail(call.stream, error if isinstance(error, MeshdError) else _failure(error))
+            link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
         system.lower_priority(_NICE)
-        link.reply(call.stream, loaded.message())
+        link.reply(call.number, loaded.message())
         loop.run_forever()
     return 0
 
@@ -86,15 +86,15 @@ def _loop(
 class _Progress:
     """Sends load progress to the daemon in steps of 1 %, because a model has thousands of tensors."""
 
-    def __init__(self, link: WorkerLink, stream: int) -> None:
+    def __init__(self, link: WorkerLink, number: int) -> None:
         self._link = link
-        self._stream = stream
+        self._number = number
         self._told = -1.0
 
     def __call__(self, part: float) -> None:
         if part >= self._told + 0.01:
             self._told = part
-            self._link.send(self._stream, messages.LoadProgress(part).message())
+            self._link.reply(self._number, messages.LoadProgress(part).message())
 
 
 def _failure(error: Exception) -> EngineFailed:

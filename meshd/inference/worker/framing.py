@@ -1,0 +1,71 @@
+"""The framing of calls between a daemon and its engine worker. Sans-I/O.
+
+A frame is a header, the message's kind and its body. Both ends are our own processes, and a worker takes calls in the order of
+their arrival, so there are no streams, credit or priorities as between peers: those cost a token more than its framing does.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from msgspec import Struct
+
+from meshd.errors import BadFrame
+from meshd.links.frame import MAX_BODY_BYTES
+from meshd.links.interface import Message
+
+WITHDRAW: Final = Message("withdraw")
+"""From the daemon: the call needs no answer any more."""
+DONE: Final = Message("done")
+"""The answer to a call without a result."""
+FAILED: Final = "failed"
+"""The kind of an answer whose body is a `links.frame.Err`."""
+HEALTH: Final = "health"
+"""The kind of a heartbeat, whose body is an `EngineHealth`. It belongs to no call."""
+
+_HEADER: Final = struct.Struct("<QdBI")  # call, time, bytes of the kind, bytes of the body
+
+
+class CallFrame(Struct, frozen=True):
+    """``sent`` is on `time.perf_counter`, which all processes of a machine share."""
+
+    call: int
+    sent: float
+    message: Message
+
+
+def encode(call: int, sent: float, message: Message) -> bytes:
+    """One frame. A message's head does not travel. Raises ValueError for a body above the cap."""
+    if len(message.body) > MAX_BODY_BYTES:
+        raise ValueError(f"a body of {len(message.body)} bytes is above {MAX_BODY_BYTES}")
+    kind = message.kind.encode("ascii")
+    return b"".join((_HEADER.pack(call, sent, len(kind), len(message.body)), kind, message.body))
+
+
+class CallDecoder:
+    """Cuts a byte stream into frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    @property
+    def partial(self) -> bool:
+        """True while a frame has begun and is not whole."""
+        return bool(self._buffer)
+
+    def feed_untrusted(self, data: bytes | bytearray) -> list[CallFrame]:
+        """The frames that ``data`` completes. Raises only BadFrame."""
+        buffer, frames, at = self._buffer, [], 0
+        buffer += data
+        while len(buffer) - at >= _HEADER.size:
+            call, sent, kind_bytes, body_bytes = _HEADER.unpack_from(buffer, at)
+            if body_bytes > MAX_BODY_BYTES:
+                raise BadFrame(f"a body of {body_bytes} bytes is above {MAX_BODY_BYTES}")
+            body = at + _HEADER.size + kind_bytes
+            if body + body_bytes > len(buffer):
+                break
+            kind, at = buffer[at + _HEADER.size : body].decode("ascii", "replace"), body + body_bytes
+            frames.append(CallFrame(call, sent, Message(kind, {}, bytes(memoryview(buffer)[body:at]))))
+        del buffer[:at]
+        return frames
