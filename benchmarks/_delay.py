@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import fcntl
 import heapq
+import math
 import select
 import socket
 import struct
@@ -29,11 +30,16 @@ _OFFLOADS = (0x17, 0x15, 0x19, 0x1F, 0x24, 0x2C)  # ETHTOOL_S{TXCSUM,RXCSUM,SG,T
 
 
 @contextlib.contextmanager
-def delayed(net: NetLab, delay_s: float) -> Iterator[None]:
-    """While inside, frames between the hosts of ``net`` take ``delay_s`` each way."""
+def delayed(net: NetLab, delay_s: float, mbit: float = math.inf) -> Iterator[None]:
+    """While inside, frames between the hosts of ``net`` take ``delay_s`` each way, and each host sends at most ``mbit``.
+
+    With such a limit frames are as large as can be. They take as long as small ones would, and the switch less of the processor.
+    """
+    mtu = ("mtu", "1500" if mbit == math.inf else "65000")
     for host in range(net.hosts):
         with net.inside(host):
             _compute_checksums("eth0")
+            tool("ip", "link", "set", "eth0", *mtu)
     ports = []
     with net.inside(None):
         for host in range(net.hosts):
@@ -43,9 +49,9 @@ def delayed(net: NetLab, delay_s: float) -> Iterator[None]:
             port.bind((f"p{host}", 0))
             port.setblocking(False)
             ports.append(port)
-            tool("ip", "link", "set", f"p{host}", "nomaster")
+            tool("ip", "link", "set", f"p{host}", "nomaster", *mtu)
     done = threading.Event()
-    thread = threading.Thread(target=_carry, args=(ports, delay_s, done), name="delaying switch")
+    thread = threading.Thread(target=_carry, args=(ports, delay_s, 8e-6 / mbit, done), name="delaying switch")
     thread.start()
     try:
         yield
@@ -56,11 +62,11 @@ def delayed(net: NetLab, delay_s: float) -> Iterator[None]:
             port.close()
 
 
-def _carry(ports: list[socket.socket], delay_s: float, done: threading.Event) -> None:
+def _carry(ports: list[socket.socket], delay_s: float, byte_s: float, done: threading.Event) -> None:
     ctypes.CDLL(None).prctl(_SET_TIMERSLACK, 1, 0, 0, 0)  # by default every wait is 0.05 ms longer
     by_number = {port.fileno(): port for port in ports}
     waiting: list[tuple[float, int, int, bytes]] = []
-    count = 0
+    free_at, count = dict.fromkeys(by_number, 0.0), 0
     while not done.is_set():
         now = time.monotonic()
         while waiting and waiting[0][0] <= now:
@@ -76,7 +82,8 @@ def _carry(ports: list[socket.socket], delay_s: float, done: threading.Event) ->
                     frame, address = by_number[number].recvfrom(_FRAME_BYTES)
                     if address[2] != _OUTGOING:
                         count += 1
-                        heapq.heappush(waiting, (time.monotonic() + delay_s, count, number, frame))
+                        free_at[number] = max(free_at[number], time.monotonic()) + byte_s * len(frame)
+                        heapq.heappush(waiting, (free_at[number] + delay_s, count, number, frame))
 
 
 def _compute_checksums(device: str) -> None:

@@ -17,6 +17,20 @@ _SCALES = np.array([0.0005, 0.004], np.float16)  # of a block, so that matrices 
 _STOCK_BYTES = 64 * MB  # matrices are cut from this, each from a place of its own
 
 
+SHAPES = {
+    "1B": {"layers": 16, "hidden": 2048, "feed": 8192},
+    "8B": {"layers": 32, "hidden": 4096, "feed": 14336, "tied": False},
+}
+
+
+def random_gguf(folder: Path, shape: str) -> Path:
+    """A file of a Llama 3's shape in ``folder``; one that is there already is taken."""
+    path = folder / f"{shape}.gguf"
+    if not path.exists():
+        write_random_gguf(path.with_suffix(".part"), **SHAPES[shape]).replace(path)
+    return path
+
+
 def write_random_gguf(path: Path, layers: int = 28, *, hidden: int = 3072, feed: int = 8192, tied: bool = True) -> Path:
     """Write it. The defaults are the shape of Llama 3.2 3B: 1.8 GB."""
     rng = np.random.default_rng(1)

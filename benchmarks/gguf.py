@@ -27,7 +27,7 @@ from huggingface_hub import snapshot_download
 from benchmarks import Recorder, _clients, _llama_server, quantiles
 from benchmarks._clients import Streamed, random_ids, rate
 from benchmarks._gguf_file import pulled, quantised
-from benchmarks._random_gguf import write_random_gguf
+from benchmarks._random_gguf import random_gguf
 from benchmarks.hop_cost import new_mesh_key
 from benchmarks.start import memory, ready
 from meshd.cli.local_room import LocalRoom
@@ -40,11 +40,11 @@ KINDS = os.environ.get("GGUF_KINDS", "Q8_0,Q4_K_M").split(",")
 PARTS = os.environ.get("GGUF_PARTS", "stream,prompts,long,clients,stages,start,large,torch").split(",")
 ROUNDS = int(os.environ.get("GGUF_ROUNDS", "5"))
 CLIENTS = 8
+FOLDER = Path(tempfile.gettempdir()) / "meshd-gguf"
 
 
 def run():
-    folder = Path(tempfile.gettempdir()) / "meshd-gguf"
-    folder.mkdir(exist_ok=True)
+    FOLDER.mkdir(exist_ok=True)
     parts = {
         "stream": _stream,
         "prompts": _prompts,
@@ -53,23 +53,26 @@ def run():
         "stages": _stages,
         "start": _start,
     }
-    for size in SIZES:
-        name = f"HuggingFaceTB/SmolLM2-{size}-Instruct"
-        checkpoint = Path(snapshot_download(name, allow_patterns=["*.json", "*.safetensors"], local_dir=folder / name))
+    for size in SIZES if parts.keys() & PARTS else ():
+        checkpoint = smollm2(size)
         for kind in KINDS:
             for part in filter(None, map(parts.get, PARTS)):
-                with Bench(quantised(checkpoint, folder, kind), checkpoint) as bench:
+                with Bench(quantised(checkpoint, FOLDER, kind), checkpoint) as bench:
                     part(bench)
     if "large" in PARTS:
-        with tempfile.TemporaryDirectory() as scratch:
-            file = write_random_gguf(Path(scratch) / "8B.gguf", 32, hidden=4096, feed=14336, tied=False)
-            with Bench(file) as bench:
-                _large(bench)
+        with Bench(random_gguf(FOLDER, "8B")) as bench:
+            _large(bench)
     if "torch" in PARTS:
         spec, store = ensure("smollm2-135m")
         model = ModelStore(store).get(spec.name)
         with Bench(model.path, model.path, model) as bench:
             _torch(bench)
+
+
+def smollm2(size):
+    """The checkpoint's folder."""
+    name = f"HuggingFaceTB/SmolLM2-{size}-Instruct"
+    return Path(snapshot_download(name, allow_patterns=["*.json", "*.safetensors"], local_dir=FOLDER / name))
 
 
 class Bench(ExitStack):

@@ -386,6 +386,9 @@ class Config:
     copy_mbit: float | None = _option(
         _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
     )
+    tensor_parallel: bool = _option(
+        _bool, False, "", "share the matrix products of answers with a replica on a wired link that also sets this"
+    )
     generation_config: bool = _option(
         _bool, True, "", "take the sampling that a request leaves open from the model's generation config"
     )

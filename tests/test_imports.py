@@ -32,7 +32,8 @@ PURE = [
         "api.dialects.": "request reply anthropic ollama responses",
         "invites.": "messages exchange link table",
         "client.": "entries answer",
-        "inference.": "copy_store scheduler engine text.text text.detokenize text.tool_formats text.tool_parser text.grammar",
+        "inference.": "copy_store scheduler engine text.text text.detokenize text.tool_formats text.tool_parser text.grammar"
+        " worker.framing llama_engine.tensor_parallel.balance",
     }.items()
     for module in names.split()
 ]

@@ -17,7 +17,7 @@ from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
 from meshd.inference.text.text import Text
-from meshd.vocabulary import Health, ModelSpec
+from meshd.vocabulary import Health, ModelSpec, NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,7 @@ class NodeFacts:
     health: Health = field(default_factory=Health)
     expires_s: float = math.inf  # until the model's keep-alive is over
     pull: tuple[str, float] | None = None  # the stage and progress of a pull from the model's source
+    partner: NodeId | None = None  # in tensor parallelism
 
 
 class Forwarder(Protocol):

@@ -211,6 +211,48 @@ class Restore(Packed, frozen=True):
     foreign: bool = False  # computed in another arithmetic: it must not enter the prefix cache
 
 
+PairingKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
+_Port = Annotated[int, Meta(ge=1, le=65535)]
+
+
+class Lend(Packed, frozen=True):
+    """Makes an engine the partner of the leader that connects to ``host`` with ``key``."""
+
+    KIND = "lend"
+
+    host: str
+    key: PairingKey
+
+
+class Lent(Packed, frozen=True):
+    """Where a partner waits for its leader."""
+
+    KIND = "pair.lent"
+
+    port: _Port
+
+
+class Borrow(Packed, frozen=True):
+    """Makes an engine share the products of ``layers`` with the partner at that address, in place of any earlier one."""
+
+    KIND = "borrow"
+
+    host: str
+    port: _Port
+    key: PairingKey
+    layers: LayerRange
+
+
+class Borrowed(Packed, frozen=True):
+    """The state of a pairing. ``fault`` says why it has ended."""
+
+    KIND = "borrowed"
+
+    round_trip_ms: Amount
+    products: Size
+    fault: str
+
+
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
     """What is loaded. ``arith`` names the arithmetic: equal ``arith`` means bit-equal answers."""
@@ -226,6 +268,7 @@ class EngineInfo:
     warnings: tuple[str, ...] = ()
     rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
     layout: str = ""  # names the format of its copies; "": it makes none
+    pairs: bool = False  # it implements `Pairing`
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,6 +368,27 @@ class Embedding(Protocol):
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
         """`Engine.forward` for a range that starts at 0, given that residual instead of ids."""
+        ...
+
+
+@runtime_checkable
+class Pairing(Protocol):
+    """Tensor parallelism: an engine (the leader) has a replica's engine (the partner) compute a part of its products."""
+
+    async def lend(self, ask: Lend) -> Lent:
+        """Become a partner. Raises Busy."""
+        ...
+
+    async def borrow(self, ask: Borrow) -> Borrowed:
+        """Connect to a partner. Raises EngineFailed for a link that is closed or too slow."""
+        ...
+
+    async def borrowed(self) -> Borrowed:
+        """Keep the pairing alive; call it every second or so."""
+        ...
+
+    def end_borrow(self) -> None:
+        """Go on alone. Never waits, never fails."""
         ...
 
 

@@ -169,6 +169,7 @@ class RoomCollector(Collector):
             "copy_sent_bytes": ("meshd_copy_sent_bytes", "Session state sent to peers."),
             "copy_received_bytes": ("meshd_copy_received_bytes", "Session state received from peers."),
             "copy_pieces_rejected": ("meshd_copy_pieces_rejected", "Pieces of copies that failed their checks."),
+            "shared_products": ("meshd_shared_products", "Matrix products of which a partner computed a part."),
         }
         counters = self._this.models()[0].facts().counters
         for key, (name, text) in told.items():

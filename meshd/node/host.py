@@ -27,6 +27,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.store import ModelStore
 from meshd.node.alarms import GapWatch, OverclaimWatch
+from meshd.node.pairing import PairingService
 from meshd.node.serving import ServingService
 from meshd.residency.usage import ModelUsage
 from meshd.routing.planner import Planner
@@ -71,6 +72,7 @@ class ModelHost:
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
         self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying)
+        self.pairing = PairingService(*common, served=served, config=config)
         self.serving = ServingService(
             *common,
             config=config,
@@ -88,6 +90,7 @@ class ModelHost:
             "copy": self.copies.serve,
             "election": self.serving.serve,
             "models": ShareServer(store, served).serve,
+            "pair": self.pairing.serve,
             "probe": self.admission.serve,
         }
 
@@ -126,6 +129,7 @@ class ModelHost:
                     await nursery.start(self.chain.run)
                     nursery.start_soon(self.admission.run)
                     nursery.start_soon(self.copies.run)
+                    nursery.start_soon(self.pairing.run)
                     nursery.start_soon(serve)
         finally:
             self.closed.set()

@@ -146,7 +146,8 @@ class ThisNode:
         engine, local, network, hosts = host.served.engine, host.served.local, self._network, list(self._hosts)
         counters = Counter(network.gossip.counters)
         for each in hosts:
-            counters.update({**each.chain.counters, **each.admission.counters, **each.copies.counters})
+            for service in (each.chain, each.admission, each.copies, each.pairing):
+                counters.update(service.counters)
         return NodeFacts(
             state=state,
             reason=reason,
@@ -164,7 +165,7 @@ class ThisNode:
             deterministic=engine.info.deterministic if engine else self._config.deterministic,
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
-                *(warning for each in hosts for warning in each.serving.warnings),
+                *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
                 *self._unadvertised,
                 *network.join_check.warnings,
                 *self._clones.warnings,
@@ -173,6 +174,7 @@ class ThisNode:
             health=self._with_copies(self._roster.health),
             expires_s=self.residency.left_s(host),
             pull=host.serving.pull,
+            partner=host.pairing.partner,
         )
 
     def _engines(self) -> list[Engine]:

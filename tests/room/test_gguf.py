@@ -221,6 +221,34 @@ def test_a_node_cuts_its_layers_where_a_later_one_ends(tmp_path):
             assert client.post("/chain", question)["tokens"] == before == undisturbed(source, ids, 8)
 
 
+def test_replicas_share_products_and_the_partners_end_changes_no_token(tmp_path):
+    """n3 is the replica with most layers in common, and has not set the flag."""
+    source, ids = tiny_gguf(tmp_path / "tiny.gguf", seed=4), list(range(10, 80))
+    with LocalRoom("tiny", store=pulled(source), common=["--threads", "1", "--capacity-mb", "200"]) as room:
+        room.add("n1", "--layers", "0..6", "--tensor-parallel")
+        room.add("n2", "--layers", "1..6", "--tensor-parallel")
+        room.add("n3", "--layers", "0..6")
+        room.wait(nodes=3, timeout_s=PATIENCE_S)
+        how, right = (
+            {"prompt": None, "tokens": ids, "max_tokens": TOKENS, "route": ["n1"]},
+            undisturbed(source, ids, TOKENS),
+        )
+        with room.client("n1") as client:
+
+            def shares():
+                assert streamed(client, **how).tokens == right
+                status = client.get("/status")
+                return status["partner"] == "n2" and status["counters"]["shared_products"] > shared
+
+            for strike in (room.freeze, room.kill):
+                shared = client.get("/status")["counters"]["shared_products"]
+                until(shares, "n2 computes for n1")
+                seen = streamed(client, **how, strike=lambda _names, strike=strike: strike("n2"), after=2)
+                assert (seen.tokens, seen.final["recoveries"]) == (right, [])
+                room.thaw("n2")
+            until(lambda: "has no partner" in str(client.get("/status")["warnings"]), "n1 says that it is alone")
+
+
 @pytest.mark.gpu
 def test_a_room_of_processors_and_a_gpu(tmp_path, monkeypatch, gpu_build):
     """n1 has no torch, n2 has it, n3 computes on the GPU. It ends a route, or is all of it."""

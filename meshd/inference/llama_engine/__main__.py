@@ -40,6 +40,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         private_bytes=0,
         rewinds=stage.packs,
         layout=stage.layout,
+        pairs=stage.pairs,
         warnings=tuple(warnings),
     )
 

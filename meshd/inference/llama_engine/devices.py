@@ -40,7 +40,8 @@ def shared_library(name: str) -> ctypes.CDLL:
     return ctypes.CDLL(str(next(path for path in folder.iterdir() if path.name in names)))
 
 
-def _call(name: str, result: Any, *arguments: Any) -> Any:
+def backend_call(name: str, result: Any, *arguments: Any) -> Any:
+    """Call ``ggml_backend_NAME``."""
     symbol = f"ggml_backend_{name}"  # Windows does not look for it in a library's dependencies
     function = getattr(shared_library("ggml"), symbol, None) or getattr(shared_library("ggml-base"), symbol)
     function.restype = result
@@ -50,14 +51,16 @@ def _call(name: str, result: Any, *arguments: Any) -> Any:
 def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
     """Each GPU, with the library's handle of it."""
     shared_library("llama").llama_backend_init()
-    for index in range(_call("dev_count", ctypes.c_size_t)):
-        handle = ctypes.c_void_p(_call("dev_get", ctypes.c_void_p, ctypes.c_size_t(index)))
-        kind = _call("dev_type", ctypes.c_int, handle)
+    for index in range(backend_call("dev_count", ctypes.c_size_t)):
+        handle = ctypes.c_void_p(backend_call("dev_get", ctypes.c_void_p, ctypes.c_size_t(index)))
+        kind = backend_call("dev_type", ctypes.c_int, handle)
         if kind not in (_DEDICATED, _INTEGRATED):
             continue
         free, total = ctypes.c_size_t(), ctypes.c_size_t()
-        _call("dev_memory", None, handle, ctypes.byref(free), ctypes.byref(total))
-        name, model = (_call(f"dev_{what}", ctypes.c_char_p, handle).decode() for what in ("name", "description"))
+        backend_call("dev_memory", None, handle, ctypes.byref(free), ctypes.byref(total))
+        name, model = (
+            backend_call(f"dev_{what}", ctypes.c_char_p, handle).decode() for what in ("name", "description")
+        )
         backend = name.rstrip("0123456789").lower()
         backend = _BACKENDS.get(backend, backend)
         yield Gpu(name, backend, model, free.value, integrated=kind == _INTEGRATED or backend == "mps"), handle

@@ -21,8 +21,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.devices import gpus, shared_library
-
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, product_operator
 
 VERSION: Final = str(lib.__version__)
 F32, F16 = 0, 1
@@ -30,6 +29,7 @@ F32, F16 = 0, 1
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _U8 = ctypes.POINTER(ctypes.c_uint8)
+_MULTIPLY = ctypes.CFUNCTYPE(None, _ADDRESS)
 _MANY: Final = 1 << 30
 
 
@@ -38,9 +38,10 @@ class _Tap(ctypes.Structure):
 
     _fields_ = [
         *((name, _ADDRESS) for name in ("name", "bytes", "get", "set")),
+        ("multiply", _MULTIPLY),
         *((name, ctypes.c_char_p) for name in ("entry", "exit")),
-        ("rows", _ADDRESS),
-        *((name, _SIZE) for name in ("size", "seen", "goes_on")),
+        *((name, _ADDRESS) for name in ("rows", "weights", "skipped")),
+        *((name, _SIZE) for name in ("size", "seen", "goes_on", "count", "product")),
     ]
 
 
@@ -160,7 +161,9 @@ class Context:
         self.cells = cells
         self._width, self._vocabulary = model.width, model.vocabulary
         self._steps = _Steps()
-        self._tap = _Tap(*self._steps.addresses(), b"", b"")
+        self._tap = _Tap(*self._steps.addresses(), _MULTIPLY(self._multiply), b"", b"")
+        self._detour: Detour | None = None
+        self._failure: Exception | None = None
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
         options.n_seq_max, options.n_outputs_max = sessions, rows
@@ -194,6 +197,7 @@ class Context:
         leave: str,
         wanted: list[bool],
         goes_on: bool,
+        detour: Detour | None = None,
     ) -> Array | None:
         """Run one pass, injecting float32 ``rows`` as the result of the graph node ``entry``. Returns the result of node
         ``leave``, or the logits of the ``wanted`` rows if ``leave`` is "". If the pool is full, returns None and changes nothing.
@@ -205,7 +209,13 @@ class Context:
         self._tap.size, self._tap.seen, self._tap.goes_on = rows.nbytes, 0, goes_on
         for row in range(n):
             batch.seq_id[row][0], batch.pos[row], batch.logits[row] = sequences[row], positions[row], wanted[row]
+        self._detour, self._failure = detour, None
+        self._tap.product = 0 if detour is None else product_operator()
+        if detour is not None:
+            self._tap.weights, self._tap.count = detour.address, len(detour.weights or ())
         code = lib.llama_decode(self._handle, batch)
+        if self._failure is not None:
+            raise self._failure
         if code == 1:
             return None
         if code != 0 or self._tap.seen != (3 if leave else 1):
@@ -218,13 +228,34 @@ class Context:
             ctypes.memmove(logits.ctypes.data, lib.llama_get_logits(self._handle), logits.nbytes)
         return logits
 
+    def _multiply(self, step: int) -> None:
+        node = GgmlTensor.from_address(step)
+        try:
+            if self._detour is not None and all(node.ne):  # the last layer may have no rows
+                self._detour.multiply(node)
+        except Exception as error:  # noqa: BLE001  # it cannot pass through the library; `run` raises it
+            self._failure = error
+            node.rows()[:] = 0.0
+
+    def _detoured(self, step: int) -> bool:
+        if self._detour is None or not self._tap.product:
+            return False
+        node, weights = GgmlTensor.from_address(step), self._detour.weights
+        return node.op == self._tap.product and (weights is None or node.src[0] in weights)
+
     def _see(self, step: int, ask: bool, _data: int) -> bool:
         """tap.c in Python."""
         tap, name = self._tap, self._steps.name(step)
-        enters = name == tap.entry
+        if ask and self._detoured(step):
+            GgmlTensor.from_address(step).op, tap.skipped = 0, step
+            return True
+        if step == tap.skipped:
+            GgmlTensor.from_address(step).op, tap.skipped = tap.product, None
+            self._multiply(step)
+        enters, leaves = name == tap.entry, name == tap.exit
         if ask:
-            return enters or name == tap.exit
-        if self._steps.bytes(step) != tap.size:
+            return enters or leaves
+        if not (enters or leaves) or self._steps.bytes(step) != tap.size:
             return True
         if enters:
             self._steps.set(step, tap.rows, 0, tap.size)

@@ -7,6 +7,7 @@ The stage assigns sequence numbers, the same in all its segments. Single-threade
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -19,10 +20,18 @@ import numpy as np
 
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.copy_store import StateRows
-from meshd.inference.llama_engine.library import Array, Context, Model, widen
+from meshd.inference.llama_engine.library import Context, Model, widen
+from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, Matrix, matrix_of
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, remove_unused, write_slice
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
-from meshd.models.gguf.architectures import Metadata, architecture_of, layout_of, recurrent_layers, windowed_layers
+from meshd.models.gguf.architectures import (
+    Metadata,
+    architecture_of,
+    layer_count,
+    layout_of,
+    recurrent_layers,
+    windowed_layers,
+)
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
@@ -30,6 +39,8 @@ GONE: Final = 0  # the sequence that has the cells of forgotten tokens
 FREE: Final = 4  # a pool grows when less than 1/FREE of it would be free
 FIRST_CELLS: Final = 2048
 PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
+_BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
+_HEADS: Final = ("output.weight", "token_embd.weight")
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +115,7 @@ class Segment:
         wanted: list[bool] | None,
         *,
         head_only: bool = False,
+        detour: Detour | None = None,
     ) -> Array:
         """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones. If
         ``layers`` start mid-segment, earlier layers are computed and discarded. ``head_only``: the rows are already the last
@@ -115,21 +127,46 @@ class Segment:
         flags = [end == self.layers.end] * len(rows) if wanted is None else wanted
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
         goes_on = bool(self._rules.recurrent) and end < self.layers.end
-        how: dict[str, Any] = {"entry": entry, "leave": leave, "wanted": flags, "goes_on": goes_on}
-        out = self._context.run(rows, sequences, positions, **how)
-        if out is None:
-            self._make_room(len(rows))
+        how: dict[str, Any] = {"entry": entry, "leave": leave, "wanted": flags, "goes_on": goes_on, "detour": detour}
+        try:
             out = self._context.run(rows, sequences, positions, **how)
+            if out is None:
+                self._make_room(len(rows))
+                out = self._context.run(rows, sequences, positions, **how)
+        finally:  # a pass that failed may have left its cells, which `forget` must know
+            self._used += len(rows)
+            self._lengths.update((sequence, at + 1) for sequence, at in zip(sequences, positions, strict=True))
         if out is None:
             raise Busy("full: no room for the keys and values of more tokens")
-        self._used += len(rows)
-        self._lengths.update((sequence, position + 1) for sequence, position in zip(sequences, positions, strict=True))
         return out
 
     def _result_of(self, end: int) -> str:
         """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
         block = self._blocks.start + end - self.layers.start - 1
         return f"l_out-{block}" if block >= 0 else self._rules.embedding
+
+    @cached_property
+    def matrices(self) -> list[list[Matrix]]:
+        """Its weights in groups that multiply the same rows, in the order of their use. A pass that skips all products finds
+        them."""
+        groups: dict[int, list[Matrix]] = {}
+        layers = dict(zip(self._blocks, range(self.layers.start, self.layers.end), strict=True))
+        ends = self.layers.end == layer_count(self._settings.metadata)
+
+        def note(node: GgmlTensor) -> None:
+            node.rows()[:] = 0.0
+            block = _BLOCK.fullmatch(name := GgmlTensor.from_address(node.src[0]).name.decode())
+            if block and int(block[1]) in layers:
+                matrix = matrix_of(node, f"blk.{layers[int(block[1])]}.{block[2]}", layers[int(block[1])])
+            else:
+                matrix = matrix_of(node, "output.weight", self.layers.end - 1) if ends and name in _HEADS else None
+            if matrix is not None:
+                groups.setdefault(node.src[1], []).append(matrix)
+
+        row: Array = np.zeros((1, self._model.width), np.float32)
+        self.run(self.layers, row, [self._passing], [0], [True] if ends else None, detour=Detour(note))
+        self.release(self._passing)
+        return list(groups.values())
 
     # --- copies -------------------------------------------------------------------------------------------------------
 

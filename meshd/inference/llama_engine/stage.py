@@ -2,7 +2,7 @@
 
 Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
 row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start (the last may be shorter).
-Decode rows are batched, but in batches small enough for the single-row kernels. If steps align with blocks, a row's result
+Decode rows are batched, but get the single-row kernels (`products.py`). If steps align with blocks, a row's result
 depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `segment.py`.
 
 A slice cannot run partially, but routes need that: a node with 0..30 may replace one with 15..30. The layers are therefore held
@@ -28,11 +28,14 @@ import numpy as np
 from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
 from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
+from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.devices import unused_features
-from meshd.inference.llama_engine.library import F16, F32, VERSION, Array, describe, widen
+from meshd.inference.llama_engine.library import F16, F32, VERSION, describe, widen
+from meshd.inference.llama_engine.products import MOST_ROWS, Array, Matrix, product_operator
 from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segment, Segments, SegmentSettings
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.stage import Item
+from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     Architecture,
     GgufFacts,
@@ -51,9 +54,9 @@ _RECURRENT_SESSIONS: Final = (8, 16)  # the library allocates their states at th
 _SPARE_SEQUENCES: Final = 5  # `GONE`, replication, stateless calls, and a copy that is made before its source goes
 _VALUE_BYTES: Final = {F16: 2, F32: 4}
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
-_ANSWER_ROWS: Final = (16, 7, 3, 1)
-"""Candidate decode batch sizes; the first batch-invariant one is used. The library switches kernels at 8 rows for K- and
-I-quants, and at 4 for some repacked types."""
+_ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
+"""Candidate decode batch sizes; the first batch-invariant one is used. Two kinds of product cannot be given the single-row
+kernels: experts in K- and I-quants change theirs at 8 rows, and some repacked types at 4."""
 _REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")
 """Types that x86 computes fast only if their weights are repacked; ARM needs that for most."""
 _RECORDING_BYTES: Final = 64 * MB
@@ -180,9 +183,12 @@ class LlamaStage:
         self._released: deque[int] = deque()  # by sessions that are gone; see `_tidy`
         self.layer_ms_1 = self.layer_ms_64 = 0.0
         self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
-        tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in facts.types.values())
+        experts = (kind for name, kind in facts.types.items() if "_exps" in name)
+        tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in experts)
         self._precise = precise
         self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
+        self.pairs = not (gpu or precise) and bool(product_operator())
+        self._products = AnswerProducts(self._matrices, threads, exact=self.deterministic)
 
     @property
     def arith(self) -> str:
@@ -200,7 +206,17 @@ class LlamaStage:
 
     def rest(self) -> bool:
         self._segments.prepare_cut(self.entered)
-        return self._segments.finish_cut()
+        with self._products.lock:
+            if cut := self._segments.finish_cut():
+                self._products.reload()
+        return cut
+
+    def pair(self, message: Message) -> Message | None:
+        """`worker.stage.PairingStage.pair`."""
+        return self._products.pair(message)
+
+    def _matrices(self) -> list[list[Matrix]]:
+        return [group for segment in self._segments for group in segment.matrices] if self.pairs else []
 
     def boundary(self, state: Any, start: int, end: int) -> Array:
         return state.boundary(start, end)
@@ -292,6 +308,7 @@ class LlamaStage:
 
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
+        self._products.close()
         for segment in self._segments:
             segment.close()
 
@@ -303,10 +320,12 @@ class LlamaStage:
             return np.empty((0, self.hidden_size if wanted is None else self.vocab_size), np.float32)
         sequences = [sequence for item in items for sequence in [self._sequence(item.state)] * item.n]
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
-        for segment in self._segments:
-            if segment.layers.start < layers.end and layers.start < segment.layers.end:
+        with self._products.lock:
+            answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
+            detour = self._products.detour(len(rows)) if answers else None
+            for segment in self._segments_of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
-                rows = segment.run(layers, rows, sequences, positions, here, **how)
+                rows = segment.run(layers, rows, sequences, positions, here, detour=detour, **how)
         return rows
 
     # --- worker.copies.CopyingStage -----------------------------------------------------------------------------------
@@ -413,9 +432,8 @@ class LlamaStage:
             return [f"on a GPU ({model}) the last bits of a row depend on its company: a recovery may change tokens"]
         if self.deterministic:
             self._limit_company(rows, logits=False)
-            if (
-                self.layers.end == self.num_layers
-            ):  # separately: the head rounds its input, hiding differences in the layers
+            # Separately: the head rounds its input, hiding differences in the layers.
+            if self.layers.end == self.num_layers:
                 self._limit_company(rows, logits=True)
         slow = ["llama.cpp rounds otherwise for several rows: answers are computed one row at a time"]
         return (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())

@@ -25,10 +25,14 @@ from meshd.dtypes import WIRE_BYTES
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
 from meshd.inference.engine import (
     BeginCopy,
+    Borrow,
+    Borrowed,
     EngineHealth,
     EngineInfo,
     Export,
     Exported,
+    Lend,
+    Lent,
     Opening,
     Ran,
     Restore,
@@ -177,6 +181,7 @@ class WorkerEngine:
             warnings=loaded.warnings,
             rewinds=loaded.rewinds,
             layout=loaded.layout,
+            pairs=loaded.pairs,
         )
         return cls(child, link, info)
 
@@ -258,6 +263,18 @@ class WorkerEngine:
 
     async def _positions(self, request: Packed) -> int:
         return messages.Positions.read_untrusted(await self._call(request.message())).have
+
+    async def lend(self, ask: Lend) -> Lent:
+        return Lent.read_untrusted(await self._call(ask.message()))
+
+    async def borrow(self, ask: Borrow) -> Borrowed:
+        return Borrowed.read_untrusted(await self._call(ask.message()))
+
+    async def borrowed(self) -> Borrowed:
+        return Borrowed.read_untrusted(await self._call(messages.ReadBorrowed().message()))
+
+    def end_borrow(self) -> None:
+        self._notify(messages.EndBorrow())
 
     def drop(self, session: SessionId) -> None:
         """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""

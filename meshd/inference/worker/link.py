@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from meshd.errors import BadFrame
 from meshd.inference.engine import EngineHealth
@@ -24,6 +24,7 @@ from meshd.inference.scheduler import Rate
 from meshd.inference.worker import framing
 from meshd.links.codec import pack
 from meshd.links.fault import to_err
+from meshd.links.frame import clip
 from meshd.links.interface import Message
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
@@ -87,7 +88,8 @@ class WorkerLink:
 
     def fail(self, number: int, error: Exception) -> None:
         """Answer with an error."""
-        self.reply(number, Message(framing.FAILED, body=pack(to_err(number, error))))
+        err = to_err(number, error)
+        self.reply(number, Message(framing.FAILED, body=pack(structs.replace(err, message=clip(err.message)))))
 
     @contextlib.contextmanager
     def corked(self) -> Iterator[None]:

@@ -52,7 +52,7 @@ from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
-from meshd.inference.worker.stage import Array, Item, Stage, ids_untrusted, residual_untrusted, row_bytes
+from meshd.inference.worker.stage import Array, Item, PairingStage, Stage, ids_untrusted, residual_untrusted, row_bytes
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -241,6 +241,8 @@ class Loop:
                     if kind == Restore.KIND:
                         self._void_ahead()
                     self._answers.reply(call.number, self._copies.answer(call.message, self._clock()))
+                case kind if kind in messages.PAIRING_KINDS:
+                    self._answers.reply(call.number, cast(PairingStage, self._stage).pair(call.message))
                 case kind:
                     raise PeerError(f"an engine worker does not know {kind!r}")
         except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on

@@ -6,11 +6,11 @@ error. Only a `WorkerConfig` is answered with any number of `LoadProgress` befor
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta
 
-from meshd.inference.engine import SessionName
+from meshd.inference.engine import Borrow, Lend, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position
 from meshd.vocabulary import LayerRange
 
@@ -58,6 +58,7 @@ class Loaded(Packed, frozen=True):
     warnings: tuple[str, ...]
     rewinds: bool = True  # a session can be truncated at any position
     layout: str = ""  # `CopyingStage.layout`, for a stage that is one
+    pairs: bool = False  # it is a `PairingStage`
 
 
 class LoadProgress(Packed, frozen=True):
@@ -91,6 +92,21 @@ class EndCopy(Packed, frozen=True):
 
     session: SessionName
     keep: bool
+
+
+class ReadBorrowed(Packed, frozen=True):
+    """`Pairing.borrowed`."""
+
+    KIND = "read_borrowed"
+
+
+class EndBorrow(Packed, frozen=True):
+    """`Pairing.end_borrow`."""
+
+    KIND = "end_borrow"
+
+
+PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (Lend, Borrow, ReadBorrowed, EndBorrow))
 
 
 class ReadBoundary(Packed, frozen=True):

@@ -10,6 +10,7 @@ import numpy as np
 
 from meshd.errors import BadTensor
 from meshd.inference.worker.sessions import State
+from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
 
@@ -109,6 +110,14 @@ class Stage(Protocol):
 
     def lm_head(self, rows: Array) -> Array:
         """Final norm and head of residual rows: float32 logits."""
+        ...
+
+
+class PairingStage(Protocol):
+    """A stage that takes part in tensor parallelism."""
+
+    def pair(self, message: Message) -> Message | None:
+        """The reply to a call of `messages.PAIRING_KINDS`."""
         ...
 
 

@@ -184,6 +184,8 @@ def test_the_stage_finds_itself_exact_and_measures_its_speed(llama: tuple[Path, 
 def test_answers_are_computed_so_few_at_once_that_company_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """In a build whose products cannot be taken out of the graph."""
+    monkeypatch.setattr("meshd.inference.llama_engine.stage.product_operator", lambda: 0)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M"), tmp_path / "m")
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage._answer_rows = 32  # too many for K-quants
@@ -195,6 +197,45 @@ def test_answers_are_computed_so_few_at_once_that_company_changes_no_bit(
     assert "one row at a time" in warning
     assert (stage._answer_rows, stage.deterministic) == (1, True)
     stage.close()
+
+
+@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize(
+    ("architecture", "kind"),
+    [("llama", "Q4_K_M"), ("qwen3", "F16"), ("qwen3moe", "Q8_0"), ("qwen3moe", "Q4_K_M"), ("qwen35", "BF16")],
+)
+def test_types_whose_kernel_depends_on_the_batch_are_batched_all_the_same(
+    tmp_path, monkeypatch, architecture, kind, native
+):
+    most = 7 if (architecture, kind) == ("qwen3moe", "Q4_K_M") else 16
+    if not native:
+        monkeypatch.setattr("meshd.inference.llama_engine.library._native_tap", lambda: None)
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, kind=kind, layers=4)
+    chain = Chain(stored(source, tmp_path / "m"), 4, threads=2)
+    (stage,), truth = chain.stages, whole_logits(source, IDS, prompt=PROMPT)
+    assert (stage.measure(), stage._answer_rows) == ([], most)
+    sessions = [chain.states() for _ in range(3)]
+    for states in sessions:
+        chain.step((states, IDS[:PROMPT]))
+    for start, end in pairwise([PROMPT, PROMPT + 1, PROMPT + 5, PROMPT + 10]):
+        for got in chain.step(*((states, IDS[start:end]) for states in sessions)):
+            np.testing.assert_array_equal(got, truth[start:end])
+    chain.close()
+
+
+def test_an_error_in_a_product_fails_its_step_and_no_later_one(tmp_path, monkeypatch):
+    source = tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M", layers=2)
+    chain = Chain(stored(source, tmp_path / "m"), 2)
+    states = chain.states()
+    chain.step((states, IDS[:PROMPT]))
+    with monkeypatch.context() as broken:
+        broken.setattr("meshd.inference.llama_engine.products.Multiplier.product", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            chain.step((states, IDS[PROMPT:]))
+    np.testing.assert_array_equal(
+        chain.step((states, IDS[PROMPT:]))[0], whole_logits(source, IDS, prompt=PROMPT)[PROMPT:]
+    )
+    chain.close()
 
 
 def test_fast_settings_answer_nearly_the_same_and_have_another_name(llama: tuple[Path, Any]) -> None:

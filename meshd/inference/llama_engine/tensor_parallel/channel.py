@@ -1,0 +1,79 @@
+"""The connection between two workers: messages over TCP, sealed with ChaCha20-Poly1305.
+
+Through both daemons, an exchange would take longer than most products. The key serves one connection, and the daemons pass it
+over their own link. Nonces count each direction's messages, so nothing can be replayed or reordered. An empty message is a ping,
+which the partner echoes. Errors: OSError from the socket, BadFrame for bytes that are not the peer's.
+"""
+
+from __future__ import annotations
+
+import itertools
+import select
+import socket
+import struct
+import time
+from typing import Annotated, Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
+from msgspec import Meta, Struct
+
+from meshd.errors import BadFrame
+from meshd.links.codec import Position
+
+MAX_BYTES: Final = 32 << 20  # the logits of a whole pass
+_TAG_BYTES: Final = 16
+_READ_BYTES: Final = 96 << 10  # below what malloc takes from the kernel and gives back each time
+_LENGTH: Final = struct.Struct("<I")
+
+
+class ProductOrder(Struct, frozen=True, array_like=True):
+    """Asks for the products of ``rows`` (float32) with each named matrix, from that one's given row to its end."""
+
+    parts: Annotated[list[tuple[str, Position]], Meta(min_length=1, max_length=16)]
+    rows: bytes
+
+
+class ProductResult(Struct, frozen=True, array_like=True):
+    """The float32 result of each part; none from a partner that is busy."""
+
+    parts: list[bytes]
+
+
+class SealedChannel:
+    """One end. One thread uses it. A message that cannot be sent within ``send_s`` raises TimeoutError."""
+
+    def __init__(self, sock: socket.socket, key: bytes, *, leads: bool, send_s: float) -> None:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.settimeout(send_s)
+        self._socket, self._cipher, self._buffer = sock, ChaCha20Poly1305(key), bytearray()
+        self._ours, self._theirs = itertools.count(leads, 2), itertools.count(not leads, 2)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def send(self, message: bytes) -> None:
+        sealed = self._cipher.encrypt(next(self._ours).to_bytes(12), message, None)
+        self._socket.sendall(_LENGTH.pack(len(sealed)) + sealed)
+
+    def receive_untrusted(self, timeout_s: float, most_bytes: int = MAX_BYTES) -> bytes | None:
+        """The next message, or None if it is not whole in time. What came of it is kept."""
+        buffer, deadline = self._buffer, time.perf_counter() + timeout_s
+        while True:
+            if len(buffer) >= _LENGTH.size:
+                (size,) = _LENGTH.unpack_from(buffer)
+                if size > most_bytes + _TAG_BYTES:
+                    raise BadFrame(f"a message of {size} bytes")
+                if len(buffer) >= (end := _LENGTH.size + size):
+                    break
+            if not select.select([self._socket], [], [], max(0.0, deadline - time.perf_counter()))[0]:
+                return None
+            if not (data := self._socket.recv(_READ_BYTES)):
+                raise ConnectionResetError("the other worker closed the connection")
+            buffer += data
+        sealed = bytes(memoryview(buffer)[_LENGTH.size : end])
+        del buffer[:end]
+        try:
+            return self._cipher.decrypt(next(self._theirs).to_bytes(12), sealed, None)
+        except InvalidTag:
+            raise BadFrame("a message that is not sealed with the connection's key") from None

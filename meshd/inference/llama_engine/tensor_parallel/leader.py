@@ -1,0 +1,161 @@
+"""The leader's side of tensor parallelism: splits products with a partner, and computes whatever the partner does not deliver.
+
+Invariants:
+
+* A result has the bits that this worker computes alone. Both sides compute one stripe of each order, and a difference there
+  ends the pairing.
+* At most one order is under way. The leader waits for it no longer than computing it would take, and orders nothing more until
+  the late result has come.
+* Nothing that the partner does raises an error here: it sets `Leader.fault`.
+"""
+
+from __future__ import annotations
+
+import socket
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import BadFrame, EngineFailed
+from meshd.inference.llama_engine.products import STRIPE, Array, Matrix, Multiplier
+from meshd.inference.llama_engine.tensor_parallel.balance import Balance
+from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
+from meshd.links.codec import pack, unpack_untrusted
+
+SLOWEST_MS: Final = 2.5  # round trip; beyond it nothing is gained (docs/benchmarks.md). Wi-Fi rarely reaches it
+SILENT_S: Final = 10.0
+_CONNECT_S: Final = 0.25  # answers wait meanwhile, as they do for a message that cannot be sent
+_PINGS: Final = 9
+_GRACE_S: Final = 0.001
+_BUSY_S: Final = 0.25  # a partner that declined is left alone this long
+
+Group = Sequence[Matrix]
+"""Matrices that multiply the same rows, and so share one exchange."""
+
+
+class Leader:
+    """Connects to a partner and measures the link. Raises EngineFailed if it is closed or too slow."""
+
+    def __init__(self, host: str, port: int, key: bytes, multiplier: Multiplier) -> None:
+        self.fault = ""
+        self.products = 0  # those to which the partner contributed
+        self._multiplier = multiplier
+        self._balances: defaultdict[object, Balance] = defaultdict(Balance)
+        self._unanswered = 0
+        self._asked_at = self._busy_until = 0.0
+        try:
+            sock = socket.create_connection((host, port), _CONNECT_S)
+        except OSError as error:
+            raise EngineFailed(
+                f"its port {port} cannot be reached ({error}); a firewall must allow the peer"
+            ) from error
+        self._channel = SealedChannel(sock, key, leads=True, send_s=_CONNECT_S)
+        self.round_trip_ms = 1e3 * self._round_trip_s()
+        if self.round_trip_ms > SLOWEST_MS:
+            self.close(f"a round trip takes {self.round_trip_ms:.1f} ms, and at most {SLOWEST_MS} ms can gain")
+        if self.fault:
+            raise EngineFailed(self.fault)
+
+    def close(self, fault: str) -> None:
+        """End the pairing. The first reason stays."""
+        self.fault = self.fault or fault
+        self._channel.close()
+
+    def keep_alive(self) -> None:
+        """Call every second or so."""
+        if self._caught_up():
+            self._send(b"")
+        elif time.perf_counter() > self._asked_at + SILENT_S:
+            self.close(f"no answer for {SILENT_S:g} s")
+
+    def shares(self, group: Group, n: int) -> bool:
+        """Whether to share this product of ``n`` rows now."""
+        now = time.perf_counter()
+        return not self.fault and now >= self._busy_until and self._balance(group, n).pays(now)
+
+    def products_of(self, group: Group, rows: Array) -> list[Array]:
+        """The product of ``rows`` with each matrix."""
+        product, began = self._multiplier.product, time.perf_counter()
+        if not (self.shares(group, len(rows)) and self._caught_up()):
+            return [product(matrix, rows, 0, matrix.rows) for matrix in group]
+        balance = self._balance(group, len(rows))
+        cuts = [_cut(matrix.rows, balance.share) for matrix in group]
+        self._send(
+            pack(ProductOrder([(matrix.name, cut) for matrix, cut in zip(group, cuts, strict=True)], rows.tobytes()))
+        )
+        sent, ends = time.perf_counter(), [cuts[0] + STRIPE, *cuts[1:]]
+        ours = [product(matrix, rows, 0, end) for matrix, end in zip(group, ends, strict=True)]
+        computed = time.perf_counter()
+        alone_s = (computed - sent) * sum(matrix.rows for matrix in group) / sum(ends)
+        message = self._receive(alone_s - (computed - sent) + _GRACE_S)
+        waited_s = time.perf_counter() - computed
+        theirs = self._parts_untrusted(message, group, cuts, ours[0]) if message else None
+        self.products += theirs is not None
+        theirs = theirs or [product(matrix, rows, cut, matrix.rows) for matrix, cut in zip(group, cuts, strict=True)]
+        whole = [
+            np.concatenate([own[:, :cut], other], axis=1) for own, cut, other in zip(ours, cuts, theirs, strict=True)
+        ]
+        now = time.perf_counter()
+        if now >= self._busy_until:  # a busy partner says nothing about the balance
+            balance.record(now, alone_s=alone_s, waited_s=waited_s, took_s=now - began)
+        return whole
+
+    def _balance(self, group: Group, n: int) -> Balance:
+        return self._balances[group[0].kind, len(group), n.bit_length()]
+
+    def _parts_untrusted(self, message: bytes, group: Group, cuts: list[int], first: Array) -> list[Array] | None:
+        """The partner's results, if it gave any and they pass. ``first`` ends with the stripe that both computed."""
+        try:
+            parts = unpack_untrusted(message, ProductResult).parts
+        except BadFrame:
+            parts = [b""]
+        if not parts:
+            self._busy_until = time.perf_counter() + _BUSY_S
+            return None
+        sizes = [4 * len(first) * (matrix.rows - cut) for matrix, cut in zip(group, cuts, strict=True)]
+        if [len(part) for part in parts] == sizes:
+            found = [np.frombuffer(part, np.float32).reshape(len(first), -1) for part in parts]
+            agrees = found[0][:, :STRIPE].tobytes() == first[:, -STRIPE:].tobytes()
+            if agrees and all(np.isfinite(part).all() for part in found):
+                return found
+        self.close(f"its product with {group[0].name} differs from this node's")
+        return None
+
+    def _round_trip_s(self) -> float:
+        times, deadline = list[float](), time.perf_counter() + _CONNECT_S
+        while len(times) < _PINGS and (began := time.perf_counter()) < deadline:
+            self._send(b"")
+            self._receive(deadline - began)
+            times.append(time.perf_counter() - began)
+        return statistics.median(times)
+
+    def _caught_up(self) -> bool:
+        """Drop late answers; True if none is left."""
+        while self._unanswered and self._receive(0.0) is not None:
+            pass
+        return not (self._unanswered or self.fault)
+
+    def _send(self, message: bytes) -> None:
+        self._unanswered, self._asked_at = self._unanswered + 1, time.perf_counter()
+        try:
+            self._channel.send(message)
+        except OSError as error:
+            self.close(str(error))
+
+    def _receive(self, timeout_s: float) -> bytes | None:
+        try:
+            message = None if self.fault else self._channel.receive_untrusted(timeout_s)
+        except (OSError, BadFrame) as error:
+            self.close(str(error))
+            return None
+        self._unanswered -= message is not None
+        return message
+
+
+def _cut(rows: int, share: float) -> int:
+    """Where the partner's rows begin. Each side gets a stripe at least."""
+    return STRIPE * min(rows // STRIPE - 1, max(1, round(rows * (1.0 - share) / STRIPE)))

@@ -1,0 +1,90 @@
+"""The partner's side of tensor parallelism: a thread for each leader computes the products that it orders.
+
+The stage's own work comes first: while it holds ``lock``, orders are declined. A thread ends with its connection, or when its
+leader has been silent for `SILENT_S`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import BadFrame, Busy, EngineFailed, MeshdError
+from meshd.inference.llama_engine.products import MOST_ROWS, STRIPE, Array, Matrix, Multiplier
+from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
+from meshd.links.codec import pack, unpack_untrusted
+
+MAX_LEADERS: Final = 4
+ACCEPT_S: Final = 10.0
+SILENT_S: Final = 60.0
+_HELLO_S: Final = 0.5
+
+
+class Partner:
+    """``matrices`` are those that may be shared, by name. They and ``multiplier`` are used under ``lock`` only."""
+
+    def __init__(self, matrices: Mapping[str, Matrix], multiplier: Multiplier, lock: threading.Lock) -> None:
+        self._matrices, self._multiplier, self._lock = matrices, multiplier, lock
+        self._threads: list[threading.Thread] = []
+
+    def lend(self, host: str, key: bytes) -> int:
+        """Listen on ``host`` for the one leader that has ``key``; return the port. Raises Busy, EngineFailed."""
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        if len(self._threads) >= MAX_LEADERS:
+            raise Busy(f"it computes for {MAX_LEADERS} nodes already")
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            listener = socket.create_server((host, 0), family=family, dualstack_ipv6=host == "::")
+        except (OSError, ValueError) as error:
+            raise EngineFailed(f"it cannot listen on {host}: {error}") from error
+        port = int(listener.getsockname()[1])
+        self._threads.append(threading.Thread(target=self._serve, args=(listener, key), name="partner", daemon=True))
+        self._threads[-1].start()
+        return port
+
+    def _serve(self, listener: socket.socket, key: bytes) -> None:
+        with contextlib.suppress(OSError, MeshdError):  # the leader finds the connection closed
+            with listener:
+                channel = _accept(listener, key)
+            with contextlib.closing(channel):
+                message: bytes | None = b""
+                while message is not None:
+                    channel.send(message and pack(self._result_untrusted(message)))
+                    message = channel.receive_untrusted(SILENT_S)
+
+    def _result_untrusted(self, message: bytes) -> ProductResult:
+        order = unpack_untrusted(message, ProductOrder)
+        if not self._lock.acquire(blocking=False):
+            return ProductResult([])
+        try:
+            return ProductResult([self._part_untrusted(order.rows, *part).tobytes() for part in order.parts])
+        finally:
+            self._lock.release()
+
+    def _part_untrusted(self, rows: bytes, name: str, start: int) -> Array:
+        matrix = self._matrices.get(name)
+        if matrix is None or start % STRIPE or start >= matrix.rows:
+            raise BadFrame(f"no matrix {name!r} with a stripe at {start}")
+        n, rest = divmod(len(rows), 4 * matrix.width)
+        if rest or not 0 < n <= MOST_ROWS:
+            raise BadFrame(f"{len(rows)} bytes are no rows for {name}")
+        return self._multiplier.product(matrix, np.frombuffer(rows, np.float32).reshape(n, -1), start, matrix.rows)
+
+
+def _accept(listener: socket.socket, key: bytes) -> SealedChannel:
+    """The first connection that begins with a ping under ``key``. Raises TimeoutError."""
+    deadline = time.monotonic() + ACCEPT_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        listener.settimeout(left_s)
+        channel = SealedChannel(listener.accept()[0], key, leads=False, send_s=SILENT_S)
+        with contextlib.suppress(OSError, BadFrame):
+            if channel.receive_untrusted(_HELLO_S, most_bytes=0) is not None:
+                return channel
+        channel.close()
+    raise TimeoutError

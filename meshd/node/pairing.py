@@ -1,0 +1,157 @@
+"""Pairing for tensor parallelism (``--tensor-parallel``): finds this node's engine a partner, and lends it to other nodes.
+
+The daemons only introduce their workers, which then talk directly (`inference/llama_engine/tensor_parallel`). A pairing is
+one-way, so two replicas make two. It ends with either engine, and when the partner is no longer a proven, living replica. A peer
+that refuses, or whose link is too slow, is asked again ever more rarely.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections import Counter
+from typing import Annotated, Final
+
+import trio
+from msgspec import Meta
+
+from meshd.config import Config
+from meshd.directory import Directory, Member, Roster
+from meshd.errors import MeshdError, NotReady, PeerError
+from meshd.eventlog import EventLog
+from meshd.inference.engine import Borrow, Lend, Lent, Pairing, PairingKey
+from meshd.inference.served import ServedModel
+from meshd.links.codec import Digest, Packed
+from meshd.links.interface import Links, Message, Stream
+from meshd.vocabulary import LayerRange, NodeId, NodeStatus
+
+LOOK_S: Final = 1.0
+ASK_S: Final = 10.0  # an engine answers between two steps
+RETRY_S: Final = (2.0, 300.0)  # doubles from the first to the second
+
+_Engine = tuple[NodeId, int, int]  # a peer's, by epoch and generation
+
+
+class PairRequest(Packed, frozen=True):
+    """Asks a replica to be this node's partner. The answer is `Lent`."""
+
+    KIND = "pair.request"
+
+    digest: Digest
+    arith: Annotated[str, Meta(max_length=64)]
+    key: PairingKey
+
+
+def partners(directory: Directory) -> list[tuple[Member, LayerRange]]:
+    """The peers that compute some of this node's layers with the same bits, each with those layers; the best first."""
+    own = directory.me.advert.offer if directory.me and directory.me.routable else None
+    if own is None or own.layers is None:
+        return []
+    found = [
+        (member, LayerRange(max(own.layers.start, held.start), min(own.layers.end, held.end)))
+        for member in directory.holders(own.digest)
+        if member.node_id != directory.self_id and member.state is NodeStatus.ALIVE
+        if member.advert.offer.arith == own.arith and (held := member.advert.offer.layers) and held.overlaps(own.layers)
+    ]
+    return sorted(found, key=lambda pair: (-len(pair[1]), pair[0].rtt_ms or math.inf))
+
+
+def _engine_of(member: Member) -> _Engine:
+    return member.node_id, member.advert.epoch, member.advert.offer.generation
+
+
+class PairingService:
+    """Run it in a nursery. ``partner`` is the node that computes for this one now."""
+
+    def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel, config: Config) -> None:
+        self._roster, self._log, self._links, self._served, self._config = roster, log, links, served, config
+        self.partner: NodeId | None = None
+        self.counters: Counter[str] = Counter(shared_products=0)
+        self._refused: dict[_Engine, tuple[float, float]] = {}  # left alone until when, and for how long
+        self._trouble = ""
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Why the flag has no effect, while this node has layers."""
+        if not self._config.tensor_parallel or self._served.engine is None or self.partner is not None:
+            return ()
+        if self._engine is None:
+            return ("--tensor-parallel has no effect: it needs a GGUF model on the processor",)
+        why = self._trouble or "no other node has some of these layers with the same arithmetic"
+        return (f"--tensor-parallel has no partner: {why}",)
+
+    @property
+    def _engine(self) -> Pairing | None:
+        engine = self._served.engine
+        return engine if engine and engine.info.pairs and isinstance(engine, Pairing) else None
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``pair.*`` stream."""
+        ask, engine, directory = PairRequest.read_untrusted(message), self._engine, self._roster.directory
+        if engine is None or not self._config.tensor_parallel or self._config.mesh is None:
+            raise NotReady("it runs without --tensor-parallel")
+        offers = [member.advert.offer for member, _ in partners(directory) if member.node_id == peer]
+        if not any((offer.digest, offer.arith) == (ask.digest, ask.arith) for offer in offers):
+            raise NotReady("it does not know this node as a proven replica")
+        with trio.move_on_after(ASK_S):
+            await stream.send((await engine.lend(Lend(self._config.mesh.host, ask.key))).message())
+            await stream.end()
+            return
+        stream.cancel()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while self._config.tensor_parallel:
+            await trio.sleep(LOOK_S)
+            found, now = partners(self._roster.directory), trio.current_time()
+            self._refused = {key: self._refused[key] for m, _ in found if (key := _engine_of(m)) in self._refused}
+            self._trouble = self._trouble if found else ""
+            due = [pair for pair in found if self._refused.get(_engine_of(pair[0]), (now, 0.0))[0] <= now]
+            if due and (engine := self._engine) is not None:
+                await self._pair(engine, *due[0])
+
+    async def _pair(self, engine: Pairing, member: Member, layers: LayerRange) -> None:
+        """One pairing, from the request to its end."""
+        name, key = self._roster.directory.label(member.node_id), _engine_of(member)
+        try:
+            with trio.fail_after(2 * ASK_S):
+                borrowed = await engine.borrow(await self._introduce(member, layers))
+            text = f"{name} shares the products of layers {layers}; a round trip takes {borrowed.round_trip_ms:.2f} ms"
+            self._log.emit("paired", text=text, peer=member.node_id, layers=layers.json())
+            self.partner = member.node_id
+            reason = await self._keep(engine, key)
+        except (MeshdError, trio.TooSlowError) as error:
+            reason = error.message if isinstance(error, MeshdError) else "it did not answer"
+        engine.end_borrow()
+        if self.partner is not None:
+            self._log.emit("unpaired", text=f"{name}: {reason}", peer=member.node_id, reason=reason)
+        pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * self._refused.get(key, (0.0, 0.0))[1]))
+        self.partner, self._trouble, self._refused[key] = (
+            None,
+            f"{name}: {reason}",
+            (trio.current_time() + pause_s, pause_s),
+        )
+
+    async def _introduce(self, member: Member, layers: LayerRange) -> Borrow:
+        offer, key, addresses = member.advert.offer, secrets.token_bytes(32), self._roster.addresses(member.node_id)
+        link = await self._links.get(member.node_id)
+        stream = await link.open(PairRequest(offer.digest, offer.arith, key).message())
+        try:
+            answer = await stream.receive()
+        finally:
+            stream.cancel()
+        if answer is None or not addresses:
+            raise PeerError("it named no address")
+        return Borrow(addresses[0].host, Lent.read_untrusted(answer).port, key, layers)
+
+    async def _keep(self, engine: Pairing, partner: _Engine) -> str:
+        """Keep the pairing alive; return why it ends."""
+        counted = 0
+        while self._engine is engine and any(_engine_of(m) == partner for m, _ in partners(self._roster.directory)):
+            borrowed = await engine.borrowed()  # a worker that hangs is ended by its supervisor
+            self.counters["shared_products"] += borrowed.products - counted
+            counted = borrowed.products
+            if borrowed.fault:
+                return borrowed.fault
+            await trio.sleep(LOOK_S)
+        return "it is no longer a replica"
