@@ -46,7 +46,7 @@ def run():
 
 
 def _room(stack, model, delay_ms):
-    net = stack.enter_context(NetLab(2)) if delay_ms else None
+    net = stack.enter_context(NetLab(3)) if delay_ms else None
     if net:
         stack.enter_context(delayed(net, delay_ms / 1e3, mbit=1000))
         stack.enter_context(net.inside(0))
@@ -54,10 +54,10 @@ def _room(stack, model, delay_ms):
     flags = [*key, "--threads", "1", "--layers", str(model.spec.whole), "--capacity-mb", "7000", "--no-admit"]
     api_key = mesh_key.load(Path(key[1])).api_keys()[0]
     room = stack.enter_context(LocalRoom(model.name, store=model.path.parent, common=flags, key=api_key))
-    for name, host in (("leader", 0), ("partner", 1), ("alone", 0)):
+    for host, name in enumerate(("leader", "partner", "alone")):
         where = {"host": net.address(host), "within": net.words(host, [])} if net else {}
         room.add(name, *([] if name == "alone" else ["--tensor-parallel"]), **where)
-    room.wait(replicas=3, timeout_s=900)
+    room.wait(replicas=3, timeout_s=240)
     return room
 
 
