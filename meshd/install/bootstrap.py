@@ -201,7 +201,7 @@ def command_folder(on_path: Sequence[Path]) -> Path:
 
 
 def expose(program: Path) -> str:
-    """Make ``program`` the command ``meshd``. Return what the user must know to call it, or ""."""
+    """Put ``program`` on the PATH under its name. Return what the user must know to call it, or ""."""
     on_path = [Path(folder) for folder in os.get_exec_path()]
     command = command_folder(on_path) / program.name
     command.parent.mkdir(parents=True, exist_ok=True)
@@ -215,7 +215,7 @@ def expose(program: Path) -> str:
     if command.parent not in on_path:
         add = f'$env:Path = "{command.parent};$env:Path"' if _WINDOWS else f'export PATH="{command.parent}:$PATH"'
         return f"{command.parent} is not on your PATH yet; run: {add}"
-    first = Path(shutil.which("meshd") or command)
+    first = Path(shutil.which(program.name) or command)
     return "" if first.samefile(command) else f"{first} comes first on your PATH; this installation is {command}"
 
 
@@ -230,7 +230,8 @@ def _run(source: str, engine: str, link: str | None) -> int:
     program, advice = _able_to_join() if link else None, ""
     if program is None:
         program = install(source)
-        advice = expose(program)
+        commands = [program] if _WINDOWS else [program, _program("mass-equip")]  # which does not run on Windows
+        advice = "\n".join(dict.fromkeys(filter(None, map(expose, commands))))
     # Join first: an engine may take longer to download than the invite lasts.
     status = subprocess.call([program, "join", link]) if link else 0
     if status == 0 and engine != "none" and program.resolve() == _program("meshd").resolve():

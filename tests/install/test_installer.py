@@ -132,3 +132,17 @@ def test_a_cut_off_line_installs_nothing(monkeypatch, capsys):
     monkeypatch.setattr(bootstrap, "install", pytest.fail)
     assert bootstrap.main([f"http://127.0.0.1:1/{WHEEL_NAME}", "--engine", "torch"]) == 1
     assert "cut off" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="mass-equip does not run on Windows")
+def test_both_commands_are_exposed_with_one_piece_of_advice(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_BIN_HOME", str(tmp_path / "bin"))
+    programs = bootstrap.environment() / "bin"
+    programs.mkdir(parents=True)
+    for name in ("meshd", "mass-equip"):
+        (programs / name).touch(0o755)
+    monkeypatch.setattr(bootstrap, "install", lambda _source: programs / "meshd")
+    assert bootstrap.main([".", "--engine", "none"]) == 0
+    assert (tmp_path / "bin/mass-equip").samefile(programs / "mass-equip")
+    assert capsys.readouterr().err.count("not on your PATH") == 1
