@@ -14,6 +14,7 @@ from meshd import __version__, user_text
 from meshd.errors import UsageError
 from meshd.fleet.hosts import COMMANDS, Device, DeviceOptions, settings_of
 from meshd.fleet.ledger import Ledger, default_folder
+from meshd.fleet.software import engines_of
 
 _ABOUT: Final = """\
 Makes machines that answer to SSH into nodes of one room, and looks after them.
@@ -36,6 +37,10 @@ _ONLY_WITH: Final = {
     "follow": ("--follow", ["logs"]),
     "all": ("--all", ["remove"]),
 }
+_TWO_ENGINES: Final = (
+    "--model: these names need torch and llama.cpp, but a device gets one engine;"
+    " name models of one kind, or choose the engine with --gguf or --no-gguf"
+)
 # What other tools call these commands.
 _SYNONYMS: Final = {
     "add": "equip",
@@ -136,6 +141,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     for name, (flag, commands) in _ONLY_WITH.items():
         if getattr(options, name) and options.command not in commands:
             raise UsageError(f"{flag}: only with {' or '.join(commands)}")
+    undecided = options.command == "equip" and options.gguf is None and options.engine is not False
     mistakes = {
         f"-i: no file {options.identity}": options.identity and not Path(options.identity).is_file(),
         "--except: the name is empty, so nobody would be barred": options.barred == "",
@@ -144,6 +150,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         "--all means the whole fleet; leave it out, or name no device": options.all and (options.words or options.file),
         "--follow never ends, so it cannot print one JSON document": options.follow and options.json,
         "run rotate-key --except first, then rotate-key --read": options.read and options.barred,
+        _TWO_ENGINES: undecided and engines_of(options.model or "") >= {"", "llama"},
     }
     if mistake := next((text for text, is_made in mistakes.items() if is_made), None):
         raise UsageError(mistake)

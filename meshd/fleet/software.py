@@ -31,9 +31,16 @@ class Wish:
     downgrade: bool = False
 
 
-def engine_of(model: str) -> str:
-    """Return the engine that a model's name shows, ``hash`` or ``llama``; "" if it shows none."""
-    return "hash" if model.startswith("hash:") else "llama" if _GGUF_NAME.search(model) else ""
+def engines_of(models: str) -> set[str]:
+    """Return the engines that the names in ``--model`` show: ``hash``, ``llama``, or "" for a name that shows none."""
+    names = map(str.strip, re.split(r",(?!\s*\w+=)", models))  # hash:30,layer_mb=5 is one name
+    return {"hash" if name.startswith("hash:") else "llama" if _GGUF_NAME.search(name) else "" for name in names}
+
+
+def engine_of(models: str) -> str:
+    """Return ``llama`` if any name shows a GGUF, ``hash`` if all are rehearsal models, else ""."""
+    engines = engines_of(models)
+    return "llama" if "llama" in engines else "" if "" in engines else "hash"
 
 
 def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "") -> str:

@@ -152,3 +152,12 @@ def test_a_pipe_is_reminded_of_a_long_step():
     for now[0] in (1, REMIND_S, REMIND_S + 1):
         progress.tick()
     assert pipe.getvalue() == "one: installing\n10 s, 0 of 1 failed: installing (1)\n"
+
+
+def test_models_of_two_engines_need_a_choice():
+    words = ["--model", "smollm2-135m,org/x:Q4_K_M"]
+    with pytest.raises(UsageError, match=r"torch and llama.cpp.*--gguf or --no-gguf"):
+        arguments.parse(words)
+    for choice in ("--gguf", "--no-gguf", "--no-engine"):
+        assert arguments.parse([*words, choice]).model == words[1]
+    assert arguments.parse(["--model", "hash:30,layer_mb=5,org/x:Q4_K_M"]).model
