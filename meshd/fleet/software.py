@@ -49,8 +49,9 @@ def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "") ->
     if wish.model and wish.model != configured:
         engine = engine_of(wish.model)
     else:
-        has_llama = (facts["environment"] or {}).get("extra") == "gguf"
-        engine = "llama" if has_llama else engine_of(configured) if configured else room_engine
+        # The installed engine stays: --gguf or --no-gguf may have chosen it against the model's name.
+        installed = {"gguf": "llama", "engine": "torch"}.get((facts["environment"] or {}).get("extra", ""))
+        engine = installed or (engine_of(configured) if configured else room_engine)
     gguf = engine == "llama" if wish.gguf is None else wish.gguf
     wanted = (gguf or engine != "hash") if wish.engine is None else wish.engine
     return ("gguf" if gguf else "engine") if wanted else ""

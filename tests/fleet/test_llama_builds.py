@@ -88,3 +88,10 @@ def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
 def test_the_engine_follows_the_model(wish, has, room, extra):
     facts = {"arch": "aarch64", "ram_mb": 4000, "termux": False, "config": "", "environment": has}
     assert extra_for(wish, facts, room_engine="llama" if room else "") == extra
+
+
+@pytest.mark.parametrize(("model", "extra"), [("org/name-gguf", "engine"), ("plain", "gguf")])
+def test_a_chosen_engine_stays_until_the_model_changes(model, extra):
+    facts = {"config": f'model = "{model}"\n', "environment": {"extra": extra}}
+    assert extra_for(Wish(), facts) == extra_for(Wish(model=model), facts) == extra
+    assert [extra_for(Wish(model=other), facts) for other in ("org/b:Q8_0", "b")] == ["gguf", "engine"]
