@@ -15,10 +15,9 @@ from typing import Any
 from meshd.errors import LocalError
 from meshd.fleet import rolling, settings
 from meshd.fleet.clones import clones
-from meshd.fleet.device.environments import ENGINE_NAMES
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device, DeviceOptions, settings_of
-from meshd.fleet.installer import AGAIN, Installation, Installer
+from meshd.fleet.installer import Installation, Installer, require_engine
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.preparations import Preparation, preparations
 from meshd.fleet.report import layers_of, url_of
@@ -317,9 +316,7 @@ class Equipping:
         with self._turn:
             self.room.learn(seen)
             fleet.remember(worker)
-        if plan.lacking:
-            engine = ENGINE_NAMES[plan.wanted.extra]
-            raise DeviceFailed(f"it serves no layers, for lack of {engine}: {plan.lacking}; {AGAIN}")
+        require_engine(plan.wanted, plan.lacking)
         worker.doing(f"serves {layers_of(worker.outcome.facts)}")
 
     def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:

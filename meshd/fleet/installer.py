@@ -177,6 +177,12 @@ class Installer:
         return not facts["installed"]
 
 
+def require_engine(wanted: Installation, lacking: str) -> None:
+    """Fail a device whose engine could not be installed. ``lacking``: the reason, or ""."""
+    if lacking:
+        raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {AGAIN}")
+
+
 def _keep_engine(facts: dict[str, Any], wanted: Installation, problem: str) -> None:
     if problem and (facts["environment"] or {}).get("engine") and not wanted.damage:
         engine = ENGINE_NAMES[wanted.extra]

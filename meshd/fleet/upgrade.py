@@ -10,7 +10,7 @@ import contextlib
 from pathlib import Path
 
 from meshd.fleet import rolling
-from meshd.fleet.installer import Installation, Installer
+from meshd.fleet.installer import Installation, Installer, require_engine
 from meshd.fleet.software import Wish, engine_of
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
@@ -24,6 +24,7 @@ class Upgrade:
     def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
         self.fleet, self.wish, self.cargo = fleet, wish, cargo
         self._wanted: dict[Worker, Installation] = {}
+        self._lacking: dict[Worker, str] = {}  # why the engine failed to install
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
@@ -34,6 +35,7 @@ class Upgrade:
         self.fleet.each(self._build)
         for worker in rolling.order(self.fleet.well):
             self.fleet.each(self._restart, [worker])
+        self.fleet.each(self._check_engine)
         refuse_a_broken_room(self.fleet, patience_s=rolling.SETTLE_S)
 
     def _prepare(self, worker: Worker) -> None:
@@ -54,13 +56,17 @@ class Upgrade:
     def _build(self, worker: Worker) -> None:
         wanted = self._wanted[worker]
         if wanted.missing and (lacking := self._installer.build(worker, wanted)["warning"]):
-            worker.outcome.warnings.append(f"an entry without layers: {lacking}")
+            self._lacking[worker] = lacking
+
+    def _check_engine(self, worker: Worker) -> None:
+        require_engine(self._wanted[worker], self._lacking.get(worker, ""))
 
     def _restart(self, worker: Worker) -> None:
         facts, wanted = worker.facts, self._wanted[worker]
         stamp, version = wanted.stamp, self.cargo.version
         runs_it = worker.outcome.facts.get("version") == version and not facts["untold"]
-        if not self._installer.surround(worker) and not wanted.missing and runs_it:
+        unchanged = not wanted.missing or (worker in self._lacking and facts["stamp"] == stamp and not wanted.damage)
+        if not self._installer.surround(worker) and unchanged and runs_it:
             self.fleet.remember(worker)
             worker.doing("up to date")
             return

@@ -226,3 +226,12 @@ def test_a_node_that_was_left_drained_is_healed(tmp_path: Path) -> None:
     fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=1.0)
     Equipping(fleet, WISH, cargo(tmp_path), tmp_path).run()
     assert fleet.outcomes[0].changes == ["restarted", "healed: the node was draining"]
+
+
+@pytest.mark.parametrize(("stamp", "restarts"), [("0-a", True), ("1-a", False)])
+def test_an_upgrade_fails_a_device_that_still_lacks_its_engine(tmp_path: Path, stamp: str, restarts: bool) -> None:
+    device = Asker(stamp=stamp, torch=(False, False))
+    fleet = Fleet([ONE], lambda _device: device, Ledger(tmp_path), wait_s=1.0)
+    Upgrade(fleet, WISH, cargo(tmp_path), tmp_path).run()
+    assert fleet.outcomes[0].error.startswith("it serves no layers, for lack of torch: no network; run this again")
+    assert (device.stamp, "restart" in device.asked) == ("1-a", restarts)
