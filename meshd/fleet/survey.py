@@ -25,7 +25,7 @@ def survey(fleet: Fleet) -> list[Worker]:
 def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> Iterator[list[Worker]]:
     """Collect every device's facts. Yield the workers that answer promptly, then the late ones.
 
-    The first wave waits for all devices in the ledger, because new devices must join their room.
+    If the first wave has a new or wiped device, it waits for all devices in the ledger: that device must join their room.
     """
 
     def look(worker: Worker) -> None:
@@ -35,10 +35,12 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
 
     known = {device.where for device in fleet.ledger.devices}
     looks = spawn(lambda worker: attempt(look, worker), fleet.workers)
-    wait([future for future, worker in looks.items() if worker.device.where in known])
     pending = set(looks)
     while pending:
-        patience_s = STRAGGLER_S if any(worker.facts for worker in fleet.workers) else None
+        answered = [worker for worker in fleet.workers if worker.facts]
+        joins = any(worker.device.where not in known or not worker.facts["config"] for worker in answered)
+        needs_member = joins and any(looks[future].device.where in known for future in pending)
+        patience_s = STRAGGLER_S if answered and not needs_member else None
         done, pending = wait(pending, patience_s, FIRST_COMPLETED)
         if not done:
             break

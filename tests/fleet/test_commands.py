@@ -161,3 +161,21 @@ def test_models_of_two_engines_need_a_choice():
     for choice in ("--gguf", "--no-gguf", "--no-engine"):
         assert arguments.parse([*words, choice]).model == words[1]
     assert arguments.parse(["--model", "hash:30,layer_mb=5,org/x:Q4_K_M"]).model
+
+
+@pytest.mark.parametrize(("known", "config", "first"), [(True, "model", 1), (True, "", 2), (False, "model", 2)])
+def test_only_a_new_or_wiped_device_waits_for_a_silent_member(known, config, first, tmp_path, monkeypatch):
+    monkeypatch.setattr(survey, "STRAGGLER_S", 0.01)
+    begun, prompt, member = threading.Event(), Asker(), Device("member")
+    prompt.facts = {"config": config, "identity": ""}
+
+    class Silent(Asker):
+        def ask(self, do, **request):
+            begun.wait(5 if first == 1 else 0.1)
+            return super().ask(do, **request)
+
+    ledger = Ledger(tmp_path, [LedgerEntry(member), *([LedgerEntry(ONE)] if known else [])])
+    waves = survey.waves(Fleet([member, ONE], {member: Silent(), ONE: prompt}.get, ledger), lambda _device: ())
+    assert len(next(waves)) == first
+    begun.set()
+    assert sum(map(len, waves)) == 2 - first
