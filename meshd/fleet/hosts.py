@@ -14,6 +14,7 @@ COMMANDS: Final = ("equip", "status", "upgrade", "remove", "rotate-key", "restar
 _DESTINATION: Final = re.compile(
     r"(?:(?P<user>[^@\s:,;\[\]]+)@)?(?:\[(?P<six>[^\s\[\]]+)\]|(?P<host>[^@:,;\s\[\]]+))(?::(?P<port>\d+))?"
 )
+_HOST_RANGE: Final = re.compile(r"(\d+\.){3}\d+[/-][\d.]+|.*[{}*].*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +75,10 @@ def parse(text: str) -> Device:
         or (found["six"] and not _is_address(found["six"]))
     ):
         raise UsageError(f"{text.strip()!r} is not USER@HOST[:PORT]")
+    if _HOST_RANGE.fullmatch(found["host"] or ""):
+        raise UsageError(
+            f"{found['host']!r} is a range of hosts; name each, or write 10.0.0.[1:4] or pi[1:3] in a list"
+        )
     # The resolver would read 10.0.1 or 010.0.0.1 as some other machine's address.
     if re.fullmatch(r"[\d.]{4,}", found["host"] or "") and not _is_address(found["host"]):
         raise UsageError(f"{found['host']!r} is no IP address: that is four numbers up to 255, without leading zeros")

@@ -53,6 +53,7 @@ def test_every_form_gives_the_same_fleet(name, tmp_path):
     ("text", "devices"),
     [
         ("one,pi\ntwo,pi\n", ["pi@one", "pi@two"]),
+        ("10-0-0-1.lan\nrack/1\n", ["10-0-0-1.lan", "rack/1"]),
         ("server\nnode\n", ["server", "node"]),
         ("[room]\npi[08:10]\nrack-[a:c:2]\n", ["pi08", "pi09", "pi10", "rack-a", "rack-c"]),
         ("[fd00::1]\nfd00:0::1\nOne.local.\none.local\n", ["[fd00::1]", "One.local."]),
@@ -78,6 +79,10 @@ def test_an_inventory_says_how_to_log_in():
         ("host,layers\none,0..2\nONE,2..4\n", "line 3: ONE has other settings in line 2"),
         ("host,layers\none,15-Oct\n", "line 2: layers"),
         ("host,user\n10000001,pi\n", "line 2: '10000001' is no IP address"),
+        ("one\n10.0.0.0/30\n", "line 2: '10.0.0.0/30' is a range of hosts"),
+        ("host,user\n10.0.0.1-4,pi\n", "line 2: '10.0.0.1-4' is a range of hosts"),
+        ("pi@10.0.0.1-10.0.0.4\n", "line 1: .* is a range of hosts"),
+        ("pi{1..3}\n", "line 1: .* is a range of hosts"),
         ("one\nremove\n", "line 2: remove is a command"),
         ("[a]\npi[9:1]\n", "line 2: .* must name 1 to"),
         ("[a]\none ansible_user='{{ me }}'\n", "line 2: ansible_user is a template"),
