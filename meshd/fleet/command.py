@@ -20,6 +20,7 @@ from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, alone, default_folder
 from meshd.fleet.lists.files import gather
+from meshd.fleet.lists.rows import KEYS
 from meshd.fleet.remove import remove
 from meshd.fleet.software import Wish
 from meshd.fleet.ssh import SshSession
@@ -80,9 +81,12 @@ def _run(options: argparse.Namespace, ledger: Ledger) -> int:
 
 def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
     arguments.refuse_commands(options.words, ledger)
-    named = gather(options.words, options.file)
+    ignored: list[str] = []
+    named = gather(options.words, options.file, ignored)
     if options.file:
         _show_list(str(options.file), named)
+    if ignored:
+        _print([f"  ignored columns: {', '.join(ignored)} (known: {', '.join(KEYS)})"], sys.stderr)
     if options.command == "rotate-key":  # a device without the new key would be locked out
         named = [*ledger.devices, *named]
     devices = arguments.devices_meant(named, options, ledger)

@@ -179,3 +179,10 @@ def test_only_a_new_or_wiped_device_waits_for_a_silent_member(known, config, fir
     assert len(next(waves)) == first
     begun.set()
     assert sum(map(len, waves)) == 2 - first
+
+
+def test_ignored_columns_are_named(tmp_path, monkeypatch, capsys):
+    (tmp_path / "list").write_text("Host;Benutzer;Port;\n10.0.0.1;pi;22;\n")
+    monkeypatch.setattr(command, "_dispatch", lambda *_: [])
+    command.main(["status", "-f", str(tmp_path / "list"), "--fleet", str(tmp_path)])
+    assert "  10.0.0.1:22\n  ignored columns: Benutzer (known: host, user, port," in capsys.readouterr().err

@@ -26,16 +26,16 @@ _SHAPES: Final = {
 }
 
 
-def rows(text: str) -> Iterator[Row]:
-    """Yield the rows. Titles above the header and unrelated columns, such as remarks, are ignored."""
+def rows(text: str, ignored: list[str]) -> Iterator[Row]:
+    """Yield the rows. Titles above the header are skipped. The names of unrelated columns go into ``ignored``."""
     records = _records(text)
     header = _header(records)
     if header is not None:
-        yield from _named(records[header], records[header + 1 :])
+        yield from _named(records[header], records[header + 1 :], ignored)
     elif all(_only_hosts(cells) for _, cells in records):
         yield from ((f"line {number}", {"host": cell}) for number, cells in records for cell in cells if cell)
     else:
-        yield from _named((0, _guess_columns(records)), records)
+        yield from _named((0, _guess_columns(records)), records, ignored)
 
 
 def _records(text: str) -> list[Record]:
@@ -76,7 +76,7 @@ def _only_hosts(cells: Sequence[str]) -> bool:
     return not any(cells[1:]) or all("@" in cell or re.fullmatch(r"((\d+\.){3}\d+)?", cell) for cell in cells)
 
 
-def _named(header: Record, records: Sequence[Record]) -> Iterator[Row]:
+def _named(header: Record, records: Sequence[Record], ignored: list[str]) -> Iterator[Row]:
     line, names = header
     keys = [key for name in names if (key := key_of(name))]
     if twice := next((key for key in keys if keys.count(key) > 1 and key != "name"), None):
@@ -86,6 +86,7 @@ def _named(header: Record, records: Sequence[Record]) -> Iterator[Row]:
     used = {name for name in names if key_of(name) or user_text.did_you_mean(name, unused, likeness=0.75)}
     if {"address", "host"} & set(keys):
         used = {name for name in used if key_of(name) != "name"}
+    ignored += [name for name in names if name and name not in used]
     for number, cells in records:
         if any(cells[len(names) :]):
             raise Unreadable(f"line {number}: {len(cells)} values for {len(names)} columns")
