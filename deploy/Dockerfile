@@ -18,7 +18,7 @@ FROM python:3.12-slim
 RUN apt-get update && apt-get install -y --no-install-recommends libgomp1 && rm -r /var/lib/apt/lists/*
 RUN useradd --system --uid 10001 --create-home meshd && install -d -o meshd -g meshd -m 700 /var/lib/meshd
 COPY --from=build /opt/meshd /opt/meshd
-ENV PATH=/opt/meshd/bin:$PATH MESHD_STATE_DIR=/var/lib/meshd
+ENV PATH=/opt/meshd/bin:$PATH MESHD_STATE_DIR=/var/lib/meshd MESHD_LOG_TIME=true
 USER meshd
 # Identity, models, route statistics: a node whose volume is lost is another node.
 VOLUME /var/lib/meshd

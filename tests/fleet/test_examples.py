@@ -37,3 +37,8 @@ def test_the_fleet_example_is_accepted(tmp_path: Path) -> None:
 def test_compose_sets_variables_that_exist() -> None:
     named = set(re.findall(r"\bMESHD_([A-Z_]+):", (DEPLOY / "compose.yaml").read_text()))
     assert {name.lower() for name in named} <= OPTIONS
+
+
+def test_the_containers_log_has_the_time(tmp_path: Path) -> None:
+    last_stage = (DEPLOY / "Dockerfile").read_text().rpartition("\nFROM ")[2]
+    assert load(["--state-dir", str(tmp_path)], dict(re.findall(r"\b(MESHD_\w+)=(\S+)", last_stage))).log_time
