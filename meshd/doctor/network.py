@@ -76,8 +76,14 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
         yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
     elif _is_loopback(documents.me):
         text = "this node listens on loopback only, so no other device can find it"
-        remedy = "make a mesh key (or add the room's: meshd key add LINE), then start it again"
-        yield Finding("loopback_only", "warning", text, remedy, shell("meshd", "key", "new"))
+        if documents.status.get("mesh_ids"):
+            remedy = "connect it to a network, and start it without a loopback address in --http and --mesh"
+            http, mesh = (f"0.0.0.0:{_port(documents.me, key)}" for key in ("http", "mesh"))
+            command = shell("meshd", "start", "--http", http, "--mesh", mesh)
+        else:
+            remedy = "it has no mesh key: invite a device, which makes one, or join a room with meshd join LINK"
+            command = shell("meshd", "invite")
+        yield Finding("loopback_only", "warning", text, remedy, command)
     else:
         text = f"this node hears no peers (mDNS: {state}); many access points silently drop multicast"
         remedy = "name one node of the room at the start"

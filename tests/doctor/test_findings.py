@@ -125,7 +125,13 @@ CASES: list[tuple[str, Callable[[], list[Finding]], str, tuple[str, ...]]] = [
     (
         "loopback_only",
         lambda: findings([peer("n1", [0, 30], mesh="127.0.0.1:8091")], status={"mdns": "off"}),
-        "meshd key new",
+        "meshd invite",
+        (),
+    ),
+    (
+        "loopback_only",
+        lambda: findings([peer("n1", [0, 30], mesh="127.0.0.1:9091")], status={"mdns": "off", "mesh_ids": ["a"]}),
+        "meshd start --http 0.0.0.0:8090 --mesh 0.0.0.0:9091",
         (),
     ),
     ("version_mix", lambda: findings(changed(1, version="1.10.0")), "git pull && pip install", ("n1", "n3", "n4")),
