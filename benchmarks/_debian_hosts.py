@@ -44,7 +44,7 @@ def _root(release: str) -> Path:
     if not place.exists():
         part = place.with_suffix(".part")
         shutil.rmtree(part, ignore_errors=True)
-        packages = "--include=python3,python3-venv,openssh-server,cron,procps"
+        packages = "--include=python3,openssh-server,cron,procps"
         subprocess.run(["debootstrap", "--variant=minbase", packages, release, part], check=True, stdout=sys.stderr)
         part.rename(place)
     return place

@@ -234,7 +234,7 @@ class Equipping:
                 worker.doing(found["text"])
                 worker.ask("prepare", preparation=steps[found["name"]].json(), timeout_s=3900)
                 worker.did(found["text"])
-        self._installer.compile(worker, self.plans[worker].wanted)
+        self._installer.prepare(worker, self.plans[worker].wanted)
 
     def _install(self, worker: Worker) -> None:
         plan, wanted = self.plans[worker], self.plans[worker].wanted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from meshd.fleet.software import DISK_MB, SPARE_DISK_MB, WITH, Wish, extra_for, 
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Worker
+from meshd.install.bootstrap import InstallFailed
 
 AGAIN: Final = "run this again to retry, or accept it with --no-engine"
 
@@ -84,8 +86,13 @@ class Installer:
                 f"its disk is full: {free} MB of disk are free, {needed_mb} are needed; free some and run this again"
             )
 
-    def compile(self, worker: Worker, wanted: Installation) -> None:
-        """Compile llama.cpp if needed. Call this for all devices before any `build`."""
+    def prepare(self, worker: Worker, wanted: Installation) -> None:
+        """Send pip and compile llama.cpp, if needed. Call this for all devices before any `build`."""
+        if wanted.missing and not worker.facts["pip"]:
+            with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
+                with self._lock:
+                    archive = wheels.pip_archive(self._place)
+                worker.ask("set_pip", payload=archive)
         if wanted.missing and self._compiles(wanted.extra):
             self._llama.compile(worker)
 

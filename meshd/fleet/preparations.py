@@ -32,29 +32,10 @@ def preparations(http_port: int, mesh_port: int) -> list[Preparation]:
     """Return all preparations in execution order."""
     ports = ((http_port, "tcp"), (mesh_port, "tcp"), (mesh_port, "udp"), (5353, "udp"))
     firewalls = [_ufw(ports), _firewalld(ports), _nft(ports)]
-    return [_termux(), _venv(), *firewalls, _wifi(), _sleep(), _time(), _linger(), _android(), _power_supply()]
+    return [_termux(), *firewalls, _wifi(), _sleep(), _time(), _linger(), _android(), _power_supply()]
 
 
 Ports = tuple[tuple[int, str], ...]
-
-
-def _venv() -> Preparation:
-    return Preparation(
-        name="venv",
-        change="install python3-venv",
-        check=(
-            "for module in pip ensurepip; do\n"
-            """    "${PYTHON:-python3}" -c "import $module, venv" 2>/dev/null && exit 0\n"""
-            "done\n"
-            "command -v apt-get >/dev/null && exit 10\n"
-            "echo 'this Python has no venv; install it with the package manager'; exit 20\n"
-        ),
-        do=(
-            "export DEBIAN_FRONTEND=noninteractive\n"  # a fresh image has old package lists, or none
-            "apt-get install -y -q python3-venv || { apt-get update -q; apt-get install -y -q python3-venv; }\n"
-        ),
-        undo="",  # a package that others may use by now
-    )
 
 
 _IN_TERMUX: Final = "case $PREFIX in *com.termux*) ;; *) exit 0 ;; esac\n"

@@ -7,6 +7,7 @@ the same sources match. Raises LocalError.
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import re
 import shutil
 import tarfile
@@ -19,6 +20,7 @@ from pathlib import Path
 from meshd.errors import LocalError
 from meshd.fleet.device import pip
 from meshd.fleet.device.shell import Trouble, run
+from meshd.install.bootstrap import download_pip
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -54,6 +56,22 @@ class Cargo:
                     tar.add(wheel, wheel.name)
             part.rename(path)
         return path
+
+
+def pip_archive(place: Path) -> Path:
+    """Return a zip of pip, made once in ``place``: this Python's, else the index's. Raises InstallFailed."""
+    path = pip.bundled() or place / "pip.zip"
+    if path.exists():
+        return path
+    if (spec := importlib.util.find_spec("pip")) and spec.origin:
+        package = Path(spec.origin).parent
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
+            for file in package.rglob("*"):
+                if "__pycache__" not in file.parts:
+                    archive.write(file, file.relative_to(package.parent))
+    else:
+        path.write_bytes(download_pip())
+    return path
 
 
 def short_hash(*parts: object) -> str:

@@ -1,18 +1,24 @@
 """What a device gets, where its wheels come from, and what a run says about a device in trouble."""
 
+import importlib.util
+import sys
+import sysconfig
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 
 from meshd.fleet import rolling, wheels
-from meshd.fleet.device import outbox, pip
+from meshd.fleet.device import main, outbox, pip
 from meshd.fleet.device.shell import Trouble
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
+from meshd.fleet.preparations import preparations
 from meshd.fleet.software import Wish, is_downgrade
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
+from meshd.install.bootstrap import InstallFailed
 from tests.fleet.test_interrupted import KEY, Asker, cargo
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'
@@ -33,6 +39,9 @@ class Board(Asker):
                 return getattr(outbox, do)(request)
             except Trouble as trouble:
                 raise DeviceFailed(str(trouble)) from None
+        if do == "set_pip":
+            with request["payload"].open("rb") as payload:
+                return main.answers({"do": do}, payload)
         if do == "tidy":
             return {"disk_free_mb": self.tidied_mb}
         if do == "look" and self.hung and "restart" not in self.requests:
@@ -154,3 +163,26 @@ def test_a_hung_peer_does_not_fail_the_node_that_waits_for_its_verdict(tmp_path)
     peer.asker.hung, peer.outcome.facts["node_id"] = True, "b"
     rolling.wait_until_admitted(new, [peer], {"status": {"node_id": "a", "layers": [0, 1]}}, 0)
     assert "no other node answered" in new.outcome.warnings[0]
+
+
+def test_a_device_without_pip_gets_this_machines_and_no_package(equip, tmp_path, monkeypatch):
+    assert not any("apt-get" in step.do for step in preparations(8090, 8091))
+    (ours := tmp_path / "site/pip").mkdir(parents=True)
+    (ours / "__pip-runner__.py").write_text("ours")
+    monkeypatch.setattr(sysconfig, "get_config_var", lambda _name: None)
+    monkeypatch.setattr(sysconfig, "get_path", lambda _name: str(tmp_path))
+    monkeypatch.setattr(importlib.util, "find_spec", lambda _name: SimpleNamespace(origin=str(ours / "__init__.py")))
+    assert equip(bare := Board(pip=False), whole := Board()).error == ""
+    assert ["set_pip" in board.requests for board in (bare, whole)] == [True, False]
+    monkeypatch.setattr(importlib.util, "find_spec", lambda _name: None)
+    python, runner = pip._command(None, tmp_path / "scratch")
+    assert (python, runner.read_text()) == (sys.executable, "ours")
+
+
+def test_a_bundle_is_installed_although_no_pip_can_be_sent(equip, monkeypatch):
+    def offline(_place):
+        raise InstallFailed("pip cannot be fetched")
+
+    monkeypatch.setattr(wheels, "pip_archive", offline)
+    outcome = equip(board := Board(pip=False))
+    assert (outcome.error, board.requests["build"]["bundled"]) == ("", True)

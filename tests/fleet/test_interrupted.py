@@ -76,7 +76,7 @@ class Asker:
                     "environment": {"engine": bool(self.torch and self.torch[0])},
                 }
                 facts |= {"machine": str(id(self)), "read_key": "r", "on_path": True, "nvidia": False}
-                facts |= {"system": "Linux", "libc": "musl", "python": "3.11.2"}
+                facts |= {"system": "Linux", "libc": "musl", "python": "3.11.2", "pip": True}
                 return {"facts": facts | self.facts, "preparations": []}
             case "restart":
                 before, self.pid, self.untold = self.pid, self.pid + 1, False

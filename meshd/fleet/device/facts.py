@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from meshd import user_text
-from meshd.fleet.device import environments, launcher, places, service
+from meshd.fleet.device import environments, launcher, pip, places, service
 from meshd.fleet.device.shell import privilege, run
 
 MB = 1 << 20
@@ -34,6 +34,7 @@ def facts() -> dict[str, Any]:
         "system": platform.system(),
         "kind": _kind(),
         "python": platform.python_version(),
+        "pip": pip.is_present(),
         "hostname": socket.gethostname(),
         "user": getpass.getuser(),
         "privilege": privilege(),

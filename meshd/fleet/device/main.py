@@ -1,6 +1,6 @@
 """The agent's dispatcher: answers the requests on stdin until it ends.
 
-A request is a JSON line ``{"do": NAME, "size": N, ...}`` followed by N bytes of payload (a tar of wheels). A response is a line
+A request is a JSON line ``{"do": NAME, "size": N, ...}`` followed by N bytes of payload (wheels, or pip). A response is a line
 of JSON prefixed with ``meshd-answer:``, to distinguish it from login shell output. A Trouble becomes ``{"trouble": message}``.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from meshd.fleet.device import environments, facts, launcher, logs, outbox, places, preparing, room, service
+from meshd.fleet.device import environments, facts, launcher, logs, outbox, pip, places, preparing, room, service
 from meshd.fleet.device.shell import Trouble, must, run, run_script
 
 MARK = "meshd-answer:"
@@ -61,6 +61,9 @@ def answers(request: Request, payload: BinaryIO) -> dict[str, Any]:
     """The answer to one request. Raises Trouble, OSError."""
     if request["do"] == "build":
         return environments.build(request, payload)
+    if request["do"] == "set_pip":
+        pip.receive(payload.read())
+        return {}
     return _TABLE[request["do"]](request)
 
 

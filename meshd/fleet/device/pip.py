@@ -20,6 +20,7 @@ from meshd.fleet.device.shell import Trouble, run
 
 TORCH_CPU = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
 PIP_S = 4 * 3600.0  # a small board may have to compile
+_SENT = "pip.zip"
 
 
 def call(
@@ -41,16 +42,34 @@ def _cause(output: str) -> str:
     return "".join(errors[-1:]) + (" (the package index does not answer)" if errors and "Retrying" in output else "")
 
 
+def bundled() -> Path | None:
+    """Return the wheel of pip that comes with `ensurepip`, which Debian packages apart."""
+    folders = (sysconfig.get_config_var("WHEEL_PKG_DIR"), f"{sysconfig.get_path('stdlib')}/ensurepip/_bundled")
+    return next((max(found) for each in folders if each and (found := list(Path(each).glob("pip-*.whl")))), None)
+
+
+def is_present() -> bool:
+    """Return whether this Python has a pip of its own."""
+    return bool(importlib.util.find_spec("pip") or bundled())
+
+
+def receive(archive: bytes) -> None:
+    """Store the administrator's pip, for a Python that has none."""
+    places.home().mkdir(mode=0o700, parents=True, exist_ok=True)
+    part = places.home() / f"{_SENT}.part"
+    part.write_bytes(archive)
+    part.replace(places.home() / _SENT)
+
+
 def _command(python: Path | None, place: Path) -> list[str | Path]:
-    """Use this Python's pip, or else the wheel that `venv` would spend seconds on installing."""
+    """Use this Python's pip, else the wheel that `venv` would spend seconds on installing, else the one that was sent."""
     if importlib.util.find_spec("pip") is not None:
         return [sys.executable, "-m", "pip", *(["--python", str(python)] if python else [])]
-    folders = (sysconfig.get_config_var("WHEEL_PKG_DIR"), f"{sysconfig.get_path('stdlib')}/ensurepip/_bundled")
-    for folder in filter(None, folders):
-        if wheels := sorted(Path(folder).glob("pip-*.whl")):
-            shutil.unpack_archive(wheels[-1], place, "zip")  # zipimport would compile every module twice
-            return [python or sys.executable, place / "pip/__pip-runner__.py"]
-    raise Trouble(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
+    archive = bundled() or places.home() / _SENT
+    if not archive.exists():
+        raise Trouble(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
+    shutil.unpack_archive(archive, place, "zip")  # zipimport would compile every module twice
+    return [python or sys.executable, place / "pip/__pip-runner__.py"]
 
 
 def fetch(folder: Path, order: dict[str, Any], how: Sequence[str]) -> None:

@@ -6,15 +6,13 @@ change, so `remove` can revert it even after a power cut.
 
 from __future__ import annotations
 
-import shlex
-import sys
 from typing import Any
 
 from meshd.fleet.device import places
 from meshd.fleet.device.shell import Trouble, privilege, run
 
 FINE, TO_DO, NOT_OURS = 0, 10, 20
-_PRELUDE = f"PATH=$PATH:/usr/sbin:/sbin PYTHON={shlex.quote(sys.executable)}\n"
+_PRELUDE = "PATH=$PATH:/usr/sbin:/sbin\n"
 
 
 def check(preparations: list[dict[str, Any]]) -> list[dict[str, str]]:
