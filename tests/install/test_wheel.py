@@ -1,6 +1,7 @@
 """The rebuilt wheel is complete, pip takes it, and its installation rebuilds the same bytes."""
 
 import io
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -39,4 +40,4 @@ def test_an_installed_wheel_rebuilds_itself(tmp_path):
     subprocess.run([sys.executable, "-m", "pip", "install", *flags, file], check=True)
     code = "import sys, meshd.install.wheel as w; sys.stdout.buffer.write(w.own_wheel())"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=site) == file.read_bytes()
-    assert (site / "bin" / "meshd").exists()
+    assert shutil.which("meshd", path=site / "bin")
