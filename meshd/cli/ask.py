@@ -12,9 +12,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli.common import Url, connect, stdin_text, text_of, typed
+from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, text_of, typed
 from meshd.cli.failure import tell
-from meshd.client import Client, Piece, RequestFailed
+from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
 from meshd.client.answer import Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 from meshd.inference.text.detokenize import Reasoning
@@ -61,19 +61,20 @@ def ask(
     show_route: ShowRoute = False,
     model: Model = None,
 ) -> None:
-    """Ask one question and print the answer as it comes. With several --url, it continues at the next node if one dies."""
+    """Ask one question and print the answer as it comes. If the node dies, it continues at a peer or the next --url."""
     text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
     if not (text if raw else text.strip()):  # usually an empty variable or file in a script
         raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: there is nothing to answer")
     if raw and system:
         raise UsageError("--system is a message of the chat template, which --raw leaves out")
-    body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed, "model": model}
+    body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     if raw:
         body["prompt"] = text
     else:
         body["messages"] = [*opening(system), {"role": "user", "content": text}]
-    with connect(url) as room:
-        final = _print_stream(room.stream(**body))
+    room, first = _connect(url)
+    with room:
+        final = _print_stream(room.stream(**body, model=model or first))
     if show_route and final is not None:
         typer.echo(route_line(final), err=True)
 
@@ -86,8 +87,13 @@ def chat(
     model: Model = None,
 ) -> None:
     """Have a conversation. Ctrl-C stops an answer, /new starts a new conversation, /quit or Ctrl-D ends."""
-    with connect(url) as room:
-        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model})
+    room, first = _connect(url)
+    with room:
+        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model or first})
+
+
+def _connect(url: Sequence[str] | None) -> tuple[Client, str | None]:
+    return (connect(url), None) if url else connect_with_fallbacks(DEFAULT_URL, state_dir(None))
 
 
 def opening(system: str | None) -> list[Message]:

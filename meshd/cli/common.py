@@ -35,11 +35,11 @@ from meshd.client import DEFAULT_URL, Client
 from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
 from meshd.config import default_state_dir, is_there
-from meshd.errors import StateError, UsageError
+from meshd.errors import MeshdError, StateError, UsageError
 from meshd.identity import mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
-from meshd.vocabulary import is_model_name
+from meshd.vocabulary import Endpoint, is_model_name
 
 Url = Annotated[
     list[str] | None,
@@ -85,6 +85,7 @@ def _seconds(given: object) -> float:
     return found
 
 
+_PEERS_S: Final = 1.0  # a node that lists its peers no sooner is asked without fallbacks
 MAX_SECONDS: Final = 1e9
 Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
@@ -108,6 +109,31 @@ def state_dir(given: Path | None) -> Path:
 def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
     """A client for the room, with the key from MESHD_API_KEY or the mesh key of this device."""
     return Client(urls_of(urls, flag), key=api_key(state_dir(None)), timeout_s=timeout_s)
+
+
+def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | None]:
+    """Return a client that starts at this device's node and fails over to the peers that this node reports.
+
+    Also returns the node's first model if there are such peers. Requests should name it: a peer's first may be another.
+    """
+    key = api_key(state)
+    peers: Mapping[str, Any] = {"self": None, "peers": []}
+    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:  # the request reports the error
+        peers = own.get("/mesh/peers")
+    others = [peer["http"] for peer in peers["peers"] if _is_fallback(peer)]
+    me = peers["self"]
+    return Client([own_url, *others], key=key), me["model"] if others and me and me["digest"] else None
+
+
+def _is_fallback(peer: Mapping[str, Any]) -> bool:
+    """A loopback address of another device would lead to some program on this one, which must not get the key."""
+    if peer["state"] != "alive" or peer.get("beacon_only") or not_an_address(peer.get("http") or ""):
+        return False
+    try:
+        http, mesh = Endpoint.parse(peer["http"].removeprefix("http://")), Endpoint.parse(peer["mesh"] or "")
+    except ValueError:
+        return False
+    return mesh.is_loopback or not http.is_loopback
 
 
 def urls_of(given: Iterable[str] | None, flag: str = "--url") -> list[str]:

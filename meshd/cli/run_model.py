@@ -23,7 +23,19 @@ import typer
 from meshd import user_text
 from meshd.cli import ask, background, models
 from meshd.cli.choices import Means, ModelChoice, choices, require_download, require_engine, size_text
-from meshd.cli.common import Json, NodeUrl, StateDir, bars, plain_table, show, state_dir, stdin_text, text_of, typed
+from meshd.cli.common import (
+    Json,
+    NodeUrl,
+    StateDir,
+    bars,
+    connect_with_fallbacks,
+    plain_table,
+    show,
+    state_dir,
+    stdin_text,
+    text_of,
+    typed,
+)
 from meshd.cli.loaded import foreign_urls, hive_of, order, reach
 from meshd.cli.loading import Document, models_of, own_model, present, room_models, waiting_for
 from meshd.client import Client, NoEntry
@@ -81,6 +93,9 @@ def run(
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
             raise
+        if not url:
+            folder = state_dir(state)
+            room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
         usual = 0.0 if asked else ask.CHAT_TEMPERATURE

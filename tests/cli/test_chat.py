@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import io
 import sys
+from contextlib import ExitStack
 
 import pytest
 
+from meshd.api.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run
+from meshd.cli.common import _is_fallback
+from meshd.directory import Directory
 from meshd.errors import StageUnavailable
-from meshd.vocabulary import LayerRange
-from tests.api.rig import SPEC, Rig, served
-from tests.fakes.chain import FakeChain
+from meshd.vocabulary import Endpoint, LayerRange
+from tests.api.rig import SPEC, Rig, member, served
+from tests.doctor.documents import peer
+from tests.fakes.chain import N1, N2, FakeChain
 
 
 class Typed(io.StringIO):
@@ -89,3 +94,32 @@ def test_reasoning_stays_out_of_the_answer(monkeypatch, capsys):
     said = capsys.readouterr()
     assert said.out == "> so\n> \n"
     assert said.err.startswith("hm\n\n")
+
+
+@pytest.mark.parametrize("named", [False, True])
+def test_a_chat_continues_at_a_peer_unless_a_url_is_given(named, monkeypatch):
+    key, other = "correct-horse-battery-staple", Rig(FakeChain(tuple(b"yes")))
+    guards = Guards(Access((ApiKey.of(key, Right.INFER),), trust_loopback=False))
+    with served(other, guards=guards) as other_url, ExitStack() as own_node:
+        http = Endpoint.parse(other_url.removeprefix("http://"))
+        room = [member(N1, "n1", (0, 30)), member(N2, "n2", (0, 30), http=http, addresses=(http,))]
+        own = Rig(FakeChain(tuple(b"yes")), directory=Directory(N1).replace(room))
+        own_url = own_node.enter_context(served(own))
+
+        def messages():
+            yield "one"
+            own_node.close()
+            yield from ("two", "/quit")
+
+        monkeypatch.setenv("MESHD_API_KEY", key)
+        monkeypatch.setenv("MESHD_URL", own_url if named else "")
+        monkeypatch.setattr("meshd.cli.ask.DEFAULT_URL", own_url)
+        monkeypatch.setattr("meshd.cli.ask._next_message", messages().__next__)
+        assert run(["chat", "--max-tokens", "3"]) == int(named)
+    assert (len(own.chain.requests), len(other.chain.requests)) == (1, int(not named))
+
+
+def test_only_a_live_peers_own_address_gets_the_key():
+    assert _is_fallback(peer("n2", None))
+    for wrong in ({"http": "http://127.0.0.1:8090"}, {"http": None}, {"state": "dead"}, {"beacon_only": True}):
+        assert not _is_fallback(peer("n2", None, **wrong))

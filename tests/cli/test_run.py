@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import background, run
+from meshd.cli import ask, background, run
 from meshd.identity.state_folder import holder_of
 
 pytestmark = pytest.mark.daemon
@@ -46,7 +46,7 @@ def test_ls_is_list(meshd):
     assert meshd("ls", "--state-dir", "two") == meshd("list", "--state-dir", "two")
 
 
-def test_from_nothing_to_a_room_of_two_and_back(meshd):
+def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert meshd("ps", "--json") == []
     assert "qwen3-4b" in meshd("run").out
     first = meshd("run", "hash:4", "why", "not?")
@@ -72,6 +72,13 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd):
     mesh = meshd("status", "--json", "--url", node.url)["mesh"]
     assert first.out == meshd("run", "why not?", "--state-dir", "two", "--join", mesh).out
     assert first.out == meshd("run", "why not?", "--state-dir", "none", "--url", node.url).out
+
+    def reply_without_the_own_node(*arguments, reply=ask.reply, **options):
+        assert background.stop(Path("two"))
+        reply(*arguments, **options)
+
+    monkeypatch.setattr(ask, "reply", reply_without_the_own_node)
+    assert first.out == meshd("run", "why not?", "--state-dir", "two").out
     assert holder_of(Path("one")) == node.pid
     meshd("stop")
     assert holder_of(Path("one")) is None
