@@ -47,6 +47,8 @@ ShowRoute = Annotated[bool, typer.Option("--show-route", "--verbose", help="Prin
 
 _AFRESH: Final = "/new starts a new conversation"
 _BLOCK: Final = '"""'
+# Only Ollama's commands count with arguments: "/tmp is full" is a question.
+_COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)")
 _HELP: Final = f"{_AFRESH}, /quit ends, Ctrl-C stops an answer; several lines go between {_BLOCK} and {_BLOCK}"
 
 
@@ -102,7 +104,7 @@ def opening(system: str | None) -> list[Message]:
 
 
 def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
-    """Read questions and print answers until the user ends. Ollama's commands work too."""
+    """Read questions and print answers until the user ends. Ollama's /bye and /clear work; its other commands print help."""
     if sys.stdout.isatty():
         with suppress(ImportError):  # Windows' console edits lines by itself
             importlib.import_module("readline")
@@ -110,7 +112,7 @@ def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *,
     while (said := _next_message()) not in ("/quit", "/bye", "/exit"):
         if said in ("/new", "/clear"):
             messages = list(start)
-        elif re.fullmatch(r"/([a-z]+|\?)", said):
+        elif _COMMAND.fullmatch(said):
             typer.echo(_HELP, err=True)
         elif said:
             try:

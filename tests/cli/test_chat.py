@@ -123,3 +123,10 @@ def test_only_a_live_peers_own_address_gets_the_key():
     assert _is_fallback(peer("n2", None))
     for wrong in ({"http": "http://127.0.0.1:8090"}, {"http": None}, {"state": "dead"}, {"beacon_only": True}):
         assert not _is_fallback(peer("n2", None, **wrong))
+
+
+def test_ollamas_commands_with_arguments_are_no_questions(monkeypatch, capsys):
+    rig = Rig(FakeChain(tuple(b"yes")))
+    assert talk("/set parameter temperature 0\n/show info\n/tmp is full\n", rig, monkeypatch, person=True) == 0
+    assert capsys.readouterr().err.count("/quit ends") == 2
+    assert [bytes(request.prompt) for request in rig.chain.requests] == [b"user: /tmp is full\nassistant: "]
