@@ -175,8 +175,12 @@ def stop(
             order(room, "stop")
             typer.echo(f"the node at {foreign[0]} is stopping")
             return
-        status = room.get("/status")
-        own = own_model(status, model.partition(",")[0])
+        status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
+        own = own_model(status, name)
+        others = [peer for peer in present(peers) if peer is not peers["self"]]
+        elsewhere = ", ".join(peer["name"] for peer in others if own_model(peer, own["model"] if own else name))
+        if own is None and elsewhere:
+            raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
         if own is None:
             served = ", ".join(each["model"] for each in models_of(status)) or "no model"
             raise LocalError(
@@ -184,3 +188,5 @@ def stop(
             )
         order(room, "unload", model=own["model"])
     typer.echo(f"unloaded {own['model']}")
+    if elsewhere:
+        typer.echo(f"it still runs on {elsewhere}, so `meshd ps` lists it; stop it there too", err=True)

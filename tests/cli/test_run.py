@@ -65,13 +65,16 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     meshd("stop", "hash:7")
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}
     assert "serves hash:4, hash:2" in meshd("stop", "hash:3", status=1).err
-    meshd("stop", "hash:2")
+    assert meshd("stop", "hash:2") == ("unloaded hash:2\n", "")
     assert [row["name"] for row in meshd("list", "--json")] == ["hash:4"]
     assert "0..4" in meshd("ps").out
 
     mesh = meshd("status", "--json", "--url", node.url)["mesh"]
     assert first.out == meshd("run", "why not?", "--state-dir", "two", "--join", mesh).out
     assert first.out == meshd("run", "why not?", "--state-dir", "none", "--url", node.url).out
+    meshd("run", "hash:4", "--state-dir", "two")
+    assert "it still runs on " in meshd("stop", "hash:4", "--state-dir", "two").err
+    assert "; stop it there" in meshd("stop", "hash:4", "--state-dir", "two", status=1).err
 
     def reply_without_the_own_node(*arguments, reply=ask.reply, **options):
         assert background.stop(Path("two"))
