@@ -56,5 +56,9 @@ def hub_names(given: str) -> tuple[str, ...]:
 
 def sizes_of(given: str) -> list[str]:
     """The short names of the family that ``given`` begins with, such as ``qwen3``."""
-    family = re.split(r"[-:_]", given.lower())[0]
-    return [row.name for row in CATALOG if row.name.startswith(f"{family}-")]
+    return [row.name for row in CATALOG if family_of(row.name) == family_of(given)]
+
+
+def family_of(given: str) -> str:
+    """A name without its size, in lower case: ``qwen3`` for ``Qwen3:4b``."""
+    return re.split(r"[-:_]", given.lower())[0]

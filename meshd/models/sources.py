@@ -16,7 +16,7 @@ from typing import Final
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import UsageError
-from meshd.models.catalog import BUILT_IN, CATALOG, hub_names, listed, sizes_of
+from meshd.models.catalog import BUILT_IN, CATALOG, family_of, hub_names, listed, sizes_of
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import without_host
 from meshd.vocabulary import is_model_name
@@ -25,6 +25,7 @@ _CACHED: Final = "models--"
 _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 _NO_MODELS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")  # sections of the hub's site
 _FORMS: Final = "give a name that `meshd run` offers, org/name or org/name:Q4_K_M of the hub, a folder, or a .gguf file"
+_FROM_OLLAMA: Final = "For a model of Ollama's library, search huggingface.co for its name and GGUF"
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +139,14 @@ def _beside(path: Path) -> str:
 def _hint(text: str, known: Iterable[str]) -> str:
     if sizes := sizes_of(text):
         return f": take one of {', '.join(sizes)}, or org/name of the hub"
-    return _nearest(text, [*known, *(row.name for row in CATALOG)]) or f": {_FORMS}"
+    families = {family_of(row.name) for row in CATALOG}
+    return (
+        _nearest(text, [*known, *(row.name for row in CATALOG)])
+        or user_text.did_you_mean(
+            family_of(text), families, show=lambda near: " or ".join(sizes_of(near)), likeness=0.7
+        )
+        or f": {_FORMS}. {_FROM_OLLAMA}"
+    )
 
 
 def _nearest(text: str, names: Iterable[str]) -> str:

@@ -34,6 +34,8 @@ SLIPS = [
     ("run qwen3:7b", "cannot be pulled", "qwen3-8b"),
     ("run qwen3 4b", "'qwen3'", "qwen3-4b"),
     ("run llama3.2", "cannot be pulled", "org/name"),
+    ("run llama3.2:1b", "Ollama's library", "its name and GGUF"),
+    ("run smolm2", "cannot be pulled", "did you mean smollm2-135m or smollm2-360m?"),
     ("run gpt-4o", "cannot be pulled", "`meshd run` offers"),
     ("run why is the sky blue", "'why'", "quotes"),
     ("run ''", "not a model", "`meshd run` offers"),
