@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
 from urllib.parse import quote, urlsplit
@@ -20,6 +20,7 @@ from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
 from meshd.errors import LocalError, ModelNotFound, NotReady, UsageError
 from meshd.identity.state_folder import holder_of
+from meshd.models.names import short_name
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
@@ -128,7 +129,7 @@ def _ps_table(rows: Sequence[Document]) -> RenderableType:
         }
         for row in rows
     ]
-    return plain_table(cells) if cells else "no model is loaded: `meshd run` offers some"
+    return _models_table(cells, "model") if cells else "no model is loaded: `meshd run` offers some"
 
 
 def list_models(url: NodeUrl = None, state: StateDir = None, as_json: Json = False) -> None:
@@ -152,7 +153,16 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
         }
         for row in rows
     ]
-    return plain_table(cells) if cells else "no models yet: `meshd run` offers some"
+    return _models_table(cells, "name") if cells else "no models yet: `meshd run` offers some"
+
+
+def _models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:
+    """A table with the short names beside the names under ``heading``, if any model has one."""
+    names = [row[heading] for row in cells]
+    shorts = {name: short_name(name, names) for name in names}
+    if not any(shorts.values()):
+        return plain_table(cells)
+    return plain_table([{heading: row[heading], "short name": shorts[row[heading]], **row} for row in cells])
 
 
 def stop(

@@ -9,12 +9,12 @@ A short name of the catalog matches its GGUF and its checkpoint.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 from urllib.parse import parse_qs, unquote
 
 from meshd import user_text
-from meshd.models.catalog import BUILT_IN, hub_names
+from meshd.models.catalog import BUILT_IN, CATALOG, hub_names
 
 HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[0]}
 """Hub names of the models that are stored under a short name."""
@@ -67,6 +67,13 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
         if found:
             return found[0] if len(found) == 1 else None
     return None
+
+
+def short_name(name: str, known: Collection[str]) -> str | None:
+    """The catalog's short name that means ``name`` among ``known``, with a quantisation or dtype if it takes one."""
+    ending = re.sub(r"^[^:@]*", "", name)
+    spellings = (row.name + end for end in ("", ending) for row in CATALOG)
+    return next((short for short in spellings if short != name and find_model(short, known) == name), None)
 
 
 def nearest_model(given: str, known: Iterable[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 
 import pytest
 from rich.console import Console
@@ -10,8 +11,10 @@ from rich.console import Console
 from meshd.cli import run
 from meshd.cli.common import console
 from meshd.cli.tables import headline, hive_table, peers_table, status_table
-from tests.api.rig import Rig, served
+from meshd.directory import Directory
+from tests.api.rig import Rig, member, served
 from tests.doctor.documents import hive, peer
+from tests.fakes.chain import N1, N2
 
 
 def lines(document: dict[str, object]) -> list[list[str]]:
@@ -112,3 +115,28 @@ def test_one_document_cannot_be_kept_up_to_date(command: str, capsys: pytest.Cap
     assert run([command, "--watch", "--json"]) == 2
     said = capsys.readouterr()
     assert (said.out, said.err.count("--watch"), len(said.err.splitlines())) == ("", 1, 1)
+
+
+def two_models(second: str) -> Rig:
+    other = member(N2, "n2", (0, 32), model=second, digest="d2", num_layers=32)
+    return Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 30)), other]))
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "short"),
+    [
+        ("ps", "HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2-360m"),
+        ("list", "Qwen/Qwen3-4B-GGUF:Q4_K_M", "qwen3-4b"),
+        ("list", "Qwen/Qwen3-4B-GGUF:Q8_0", "qwen3-4b:Q8_0"),
+    ],
+)
+def test_a_short_name_stands_beside_the_stored_one(command, name, short, tmp_path, capsys):
+    with served(two_models(name)) as url:
+        words = [command, "--url", url, "--state-dir", str(tmp_path)]
+        assert run(words) == 0
+        assert capsys.readouterr().out.splitlines()[2].split()[:2] == [name, short]
+        assert run([*words, "--json"]) == 0
+        assert [row["model" if command == "ps" else "name"] for row in json.loads(capsys.readouterr().out)] == [
+            "tiny",
+            name,
+        ]
