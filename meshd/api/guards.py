@@ -161,7 +161,13 @@ class Access:
             return ""
         if key is not None:
             raise Forbidden(f"this key may not do that: it needs the right {needs.name.lower()!r}")
-        problem = "this key is not known" if _given_keys(request.headers) else "a key is needed"
+        given = _given_keys(request.headers)
+        if any(each.startswith("mesh-ask-") for each in given):  # a guest cannot run `meshd key show`
+            raise KeyRefused(
+                "this ask-only link has ended or is incomplete: ask the room's owner for a new one,"
+                " which 'meshd invite --ask-only' makes"
+            )
+        problem = "this key is not known" if given else "a key is needed"
         raise KeyRefused(
             f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
         )

@@ -248,3 +248,9 @@ def test_a_refused_caller_is_refused_before_its_body() -> None:
     with client(Rig(), guards=guards) as http:
         answer = http.post("/forward", content=b"x" * 1_000_000)
     assert (answer.status_code, answer.headers["connection"]) == (401, "close")
+
+
+def test_an_ended_ask_only_link_is_not_sent_for_the_owners_key() -> None:
+    with pytest.raises(KeyRefused, match=r"has ended or is incomplete.*meshd invite --ask-only") as refused:
+        Access(KEYS).tenant(request(authorization="Bearer mesh-ask-0123"), Right.INFER)
+    assert "key show" not in refused.value.message
