@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from meshd import config, system
 from meshd.cli.common import api_key
@@ -68,6 +68,16 @@ def find(state: Path) -> RunningNode | None:
         if time.monotonic() >= give_up:
             raise LocalError(f"this device's node (process {pid}) does not answer at {node.url}: `meshd stop` ends it")
         time.sleep(_POLL_S)
+    return None
+
+
+def status(state: Path) -> dict[str, Any] | None:
+    """``/status`` of the folder's node, without waiting for it. None if it has written no address or does not answer."""
+    pid = holder_of(state)
+    if pid is None or _address(state).split()[:1] != [pid]:
+        return None
+    with suppress(MeshdError), _node(state, pid).client(timeout_s=5.0) as client:
+        return dict(client.get("/status"))
     return None
 
 

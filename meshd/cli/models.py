@@ -15,7 +15,9 @@ from typing import Annotated
 import typer
 from rich.table import Table
 
+from meshd.cli import background
 from meshd.cli.common import Json, StateDir, bars, console, model_name, state_dir
+from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election import service
@@ -109,7 +111,11 @@ def remove(
 def _server_of(model: StoredModel, state: Path) -> str | None:
     """Return the pid of the node in ``state`` if it serves the model in any dtype."""
     dtypes = SAFETENSORS if model.spec.dtype in SAFETENSORS else (model.spec.dtype,)
-    held = any(service.read_last_range(state, as_dtype(model.spec, dtype).digest) for dtype in dtypes)
+    digests = {as_dtype(model.spec, dtype).digest for dtype in dtypes}
+    if (status := background.status(state)) is not None:
+        held = any(each.get("digest") in digests for each in models_of(status))
+    else:  # the saved range is only a guess: it outlasts an unload
+        held = any(service.read_last_range(state, digest) for digest in digests)
     return holder_of(state) if held else None
 
 

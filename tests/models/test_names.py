@@ -8,13 +8,16 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import run
+from meshd.directory import Directory
 from meshd.election import service
 from meshd.errors import ModelNotFound, UsageError
-from meshd.identity.state_folder import StateFolder
+from meshd.identity.state_folder import ADDRESS_FILE, StateFolder
 from meshd.models.names import find_model
 from meshd.models.pull import pull
 from meshd.models.sources import recognise
 from meshd.models.store import ModelStore
+from tests.api.rig import Rig, member, served
+from tests.fakes.chain import N1
 from tests.models.checkpoints import write_model
 
 KNOWN = ["smollm2-135m", "smollm2-135m@int8", "Qwen/Qwen3-0.6B", "My-Model", "one/Same", "two/Same"]
@@ -91,6 +94,19 @@ def test_removing_a_model_that_is_served_warns(
     said = capsys.readouterr()
     assert "removed My-Model: " in said.out
     assert f"this device's node (process {os.getpid()}) serves My-Model" in said.err
+
+
+@pytest.mark.parametrize("serves", [True, False])
+def test_a_node_that_answers_is_asked_what_it_serves(
+    tmp_path: Path, store: ModelStore, capsys: pytest.CaptureFixture[str], serves: bool
+) -> None:
+    state, spec = tmp_path / "state", store.get("My-Model").spec
+    service.write_last_range(state, spec.digest, spec.whole)
+    own = member(N1, "n1", (0, 1), model=spec.name, digest=spec.digest)
+    with StateFolder(state), served(Rig(spec=spec, directory=Directory(N1).replace([own])) if serves else Rig()) as url:
+        (state / ADDRESS_FILE).write_text(f"{os.getpid()} 1 {url.removeprefix('http://')}")
+        assert run(["rm", "My-Model", "--state-dir", str(state)]) == 0
+    assert ("serves My-Model" in capsys.readouterr().err) == serves
 
 
 def test_a_typing_error_is_told_when_a_model_is_pulled(store: ModelStore) -> None:
