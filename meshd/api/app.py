@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from email.utils import formatdate
@@ -43,12 +43,13 @@ from meshd.api.message import (
 )
 from meshd.api.model_cards import ModelCard
 from meshd.api.node import ApiModel, ApiNode
-from meshd.api.openai import CHAT, COMPLETION, answer_openai, model_json, models_json
+from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
 from meshd.errors import (
     CallerError,
+    MeshdError,
     MethodNotAllowed,
     ModelNotFound,
     NoOtherEntry,
@@ -65,6 +66,7 @@ MAX_REQUESTS = 256
 MAX_EVENT_STREAMS = 32
 LOOK_S = 0.25
 _NAME_CHARS = 500
+_STORE_S = 1.0
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
@@ -97,10 +99,18 @@ class WrongMethod(MethodNotAllowed):
 
 
 class App:
-    """The application that `HttpServer` serves."""
+    """The application that `HttpServer` serves. ``stored`` returns the names of the downloaded models, and may block."""
 
-    def __init__(self, node: ApiNode, guards: Guards | None = None, *, more_routes: Iterable[Route] = ()) -> None:
-        self._node = node
+    def __init__(
+        self,
+        node: ApiNode,
+        guards: Guards | None = None,
+        *,
+        more_routes: Iterable[Route] = (),
+        stored: Callable[[], Iterable[str]] | None = None,
+    ) -> None:
+        self._node, self._stored = node, stored
+        self._store_reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
         self.guards = guards or Guards()
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
@@ -180,9 +190,27 @@ class App:
         tenant = self.guards.access.tenant(head, route.needs)
 
         async def answer(request: Request, writer: Writer) -> Response | None:
-            return await route.handler(replace(request, path=path, tenant=tenant), writer)
+            return await self._handle(route, replace(request, path=path, tenant=tenant), writer)
 
         return RequestPlan(route.body_bytes, answer, health=route.health, live=route.live)
+
+    async def _handle(self, route: Route, request: Request, writer: Writer) -> Response | None:
+        """Run a route's handler. The 404 for a model that is only downloaded names the command that serves it."""
+        try:
+            return await route.handler(request, writer)
+        except NotServed as error:
+            if (name := await self._downloaded(error.model)) is None:
+                raise
+            text = f"the model {error.model!r} is downloaded but not served; `meshd run {name}` on this node serves it"
+            raise ModelNotFound(text, param="model") from None
+
+    async def _downloaded(self, model: str) -> str | None:
+        """Return the stored name of a model that no node has been told to serve. None too if the disk is slow or fails."""
+        if self._stored is not None and find_model(model, self._names()) is None:
+            with trio.move_on_after(_STORE_S), suppress(MeshdError):
+                names = await trio.to_thread.run_sync(self._stored, abandon_on_cancel=True, limiter=self._store_reader)
+                return find_model(model, names)
+        return None
 
     def _canonical(self, path: str) -> str:
         """Return the path that a client means whose base URL has a slash or a ``/v1`` too many or too few, else ``path``."""
@@ -315,7 +343,7 @@ class App:
         if model and (local := self._local(model)):
             raise not_ready(local)
         hint = nearest_model(model[:200], self._names()) or "; GET /v1/models lists what is"
-        raise ModelNotFound(f"the model {model[:200]!r} is not served here{hint}", param="model")
+        raise NotServed(model, hint)
 
     def _digest_of(self, model: str) -> str:
         """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
@@ -378,7 +406,7 @@ class App:
         return {"done_reason": "unload"} if keep_s == 0 else {}
 
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
-        return await self._find(request).handler(request, writer)
+        return await self._handle(self._find(request), request, writer)
 
     async def _ollama_tags(self, _request: Request, _writer: Writer) -> Response:
         return json_response({"models": [card.tag() for card in self._cards().values()]})

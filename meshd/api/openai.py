@@ -37,6 +37,14 @@ from meshd.inference.text.tool_parser import CallDelta, MessageDelta
 from meshd.models.names import find_model, nearest_model
 
 
+class NotServed(ModelNotFound):
+    """No node offers ``model``."""
+
+    def __init__(self, model: str, hint: str) -> None:
+        super().__init__(f"the model {model[:200]!r} is not served here{hint}", param="model")
+        self.model = model[:200]
+
+
 def models_json(hives: Sequence[Hive]) -> dict[str, Any]:
     """``GET /v1/models``."""
     return {"object": "list", "data": [_model(hive) for hive in hives]}
@@ -49,7 +57,7 @@ def model_json(hives: Sequence[Hive], name: str) -> dict[str, Any]:
     for hive in hives:
         if hive.model == meant:
             return _model(hive)
-    raise ModelNotFound(f"the model {name[:200]!r} is not served here{nearest_model(name, names)}", param="model")
+    raise NotServed(name, nearest_model(name, names))
 
 
 def _model(hive: Hive) -> dict[str, Any]:
