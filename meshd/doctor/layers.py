@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, Final
 
 from meshd.doctor.finding import Document, Documents, Finding, at, shell, span
 from meshd.vocabulary import BARRED, stored_name
+
+_FOR_WEIGHTS: Final = 0.8  # of a node's capacity, at the default --kv-reserve
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -41,6 +43,36 @@ def _start(documents: Documents, layers: str) -> str:
     )
 
 
+def _spare(documents: Documents, layers: Sequence[int]) -> str | None:
+    """Return the node with the most free memory among those that do not serve the model and could hold these layers.
+
+    Only the sizes of the asked node's models are known. Others count as 0.
+    """
+    sizes = {model["digest"]: model for model in documents.status.get("models", ()) if model.get("weight_mb")}
+
+    def weight_mb(digest: str | None, held: Sequence[int] | None) -> float:
+        model = sizes.get(digest)
+        return model["weight_mb"] * (held[1] - held[0]) / max(model["num_layers"], 1) if model and held else 0.0
+
+    digest, free = documents.hive.get("digest"), {}
+    for peer in documents.present:
+        models = peer.get("models", [peer])
+        if peer["state"] == "alive" and not peer.get("incompatible") and all(m.get("digest") != digest for m in models):
+            used = sum(weight_mb(model.get("digest"), model.get("layers")) for model in models)
+            free[str(peer["name"])] = (peer.get("capacity_mb") or 0) * _FOR_WEIGHTS - used
+    best = max(free, key=free.__getitem__, default=None)
+    return best if best is not None and free[best] > weight_mb(digest, layers) else None
+
+
+def _add_replica(documents: Documents, layers: Sequence[int]) -> tuple[str, str, tuple[str, ...]]:
+    """Remedy, command and names for one more holder of these layers. ``meshd start`` fails where a node runs."""
+    if (name := _spare(documents, layers)) is None:
+        remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
+        return remedy, _start(documents, span(layers)), ()
+    remedy = f"add a device with `meshd invite`, or run this on {name}"
+    return remedy, shell("meshd", "run", str(documents.hive.get("model"))), (name,)
+
+
 def _missing(documents: Documents) -> Iterator[Finding]:
     hive = documents.hive
     if hive.get("status") == "no model":
@@ -60,8 +92,7 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         if drained := _drained(documents, [gap]):
             yield Finding("missing_layers", "error", text, *_resume(drained))
         else:
-            remedy = "start a node for them on a device with room left"
-            yield Finding("missing_layers", "error", text, remedy, _start(documents, span(gap)))
+            yield Finding("missing_layers", "error", text, *_add_replica(documents, gap))
 
 
 def arriving(hive: Document) -> list[dict[str, Any]]:
@@ -143,13 +174,9 @@ def _single(documents: Documents) -> Iterator[Finding]:
     for each in hangs_on(documents):
         layers = ", ".join(span(pair) for pair in each["layers"])
         text = f"only {each['name']} holds layers {layers}: if it dies, the room cannot answer"
-        if drained := _drained(documents, each["layers"]):
-            remedy, command, names = _resume(drained)
-            yield Finding("single_replica", "warning", text, remedy, command, (each["name"], *names))
-        else:
-            remedy = "start a second node for them on another device"
-            command = _start(documents, span(each["layers"][0]))
-            yield Finding("single_replica", "warning", text, remedy, command, (each["name"],))
+        drained = _drained(documents, each["layers"])
+        remedy, command, names = _resume(drained) if drained else _add_replica(documents, each["layers"][0])
+        yield Finding("single_replica", "warning", text, remedy, command, (each["name"], *names))
 
 
 def _not_admitted(documents: Documents) -> Iterator[Finding]:

@@ -12,7 +12,7 @@ from meshd.cli import run
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
 from tests.api.rig import Rig, member, served
-from tests.doctor.documents import peer
+from tests.doctor.documents import findings, hive, peer
 from tests.fakes.chain import N1, N2
 
 KEY = "correct-horse-battery-staple"
@@ -95,3 +95,14 @@ def test_the_dashboard_is_opened_with_its_key_only_where_it_is_needed(
         assert KEY not in capsys.readouterr().out
         assert run(["dashboard", "--url", url, "--print"]) == 0
         assert capsys.readouterr().out == f"{url}/#key={KEY}\n"
+
+
+@pytest.mark.parametrize(("capacity_mb", "command"), [(2000, "meshd run tiny"), (1000, "meshd start --model tiny")])
+def test_a_running_node_with_the_memory_is_told_to_run_the_model(capacity_mb: int, command: str) -> None:
+    nodes = [peer("n1", [0, 30]), peer("n2", [0, 30], model="other", digest="d2", capacity_mb=capacity_mb)]
+    status = {"models": [{"model": "tiny", "digest": "d1", "num_layers": 30, "weight_mb": 900}]}
+    found = findings(nodes, of=hive(single=[[0, 30, "n1"]]), status=status)
+    (single,) = (finding for finding in found if finding.code == "single_replica")
+    assert single.command.startswith(command)
+    assert "meshd invite" in single.remedy
+    assert ("on n2" in single.remedy) == (command == "meshd run tiny")
