@@ -8,8 +8,9 @@ from __future__ import annotations
 import json
 import socket
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from email.utils import parsedate_to_datetime
 from typing import Annotated, Any, Final
 
@@ -55,34 +56,41 @@ def doctor(
         t=document.get("t", 0.0),
         others=document.get("other_hives", ()),
     )
-    found, hanging = diagnose(documents), hangs_on(documents)
+    found = diagnose(documents)
     if as_json:
         told = {
             "node": document["status"]["name"],
             "status": document["hive"]["status"],
             "findings": [finding.json() for finding in found],
-            "what_if": hanging,
+            "what_if": hangs_on(documents),
         }
         typer.echo(json.dumps(told, ensure_ascii=False, indent=2))
     else:
-        console.print(shown(document["hive"], found, hanging))
+        console.print(shown(documents, found))
     if found:
         raise typer.Exit(FINDINGS)
 
 
-def shown(hive: Mapping[str, Any], found: Iterable[Finding], hanging: Iterable[Mapping[str, Any]]) -> RenderableType:
+def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     """Render the findings, then the layers that would be lost with each node."""
-    lines: list[RenderableType] = [headline(hive)]
+    hives = [documents.hive, *documents.others]
+    lines: list[RenderableType] = [headline(hive) for hive in hives]
     for finding in found:
         lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
         lines.append(Text(f"  {finding.remedy}"))
         lines.append(Text(f"  $ {finding.command}", style="bold"))
-    if len(lines) == 1:
+    if not found:
         lines.append(Text("nothing is wrong", style="green"))
     lines.append(Text("\nwhat if a node dies"))
-    gone = [f"  without {each['name']}: layers {', '.join(map(span, each['layers']))} are gone" for each in hanging]
+    gone = []
+    for hive in hives:
+        of = f" of {hive['model']}" if documents.others else ""
+        for each in hangs_on(replace(documents, hive=hive)):
+            layers = ", ".join(map(span, each["layers"]))
+            gone.append(f"  without {each['name']}: layers {layers}{of} are gone")
     if not gone:
-        whole = str(hive["status"]).startswith("healthy")
+        loaded = [hive for hive in hives if not hive.get("idle")] or hives
+        whole = all(str(hive["status"]).startswith("healthy") for hive in loaded)
         gone = ["  any one of them: every layer is still there" if whole else "  layers are missing already"]
     return Group(*lines, *(Text(line) for line in gone))
 

@@ -37,12 +37,19 @@ def hive(
     check: Annotated[
         bool, typer.Option("--check", help="Exit with 0 if healthy, 3 if a layer has one replica, 4 if one is missing.")
     ] = False,
-    model: Annotated[str, typer.Option("--model", help="Which model; default: the node's first.")] = "",
+    model: Annotated[
+        str, typer.Option("--model", help="Only this model. --json and --check default to the node's first.")
+    ] = "",
 ) -> None:
     """How many nodes hold each layer, and what is missing."""
     path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
     with connect(url, timeout_s=10) as room:
-        document = show(lambda: room.get(path), hive_table, as_json=as_json, watch=watch)
+
+        def draw(first: Mapping[str, Any]) -> RenderableType:
+            others = room.get("/mesh/room").get("other_hives", ()) if first.get("others") and not model else ()
+            return Group(hive_table(first), *(Group("", hive_table(other)) for other in others))
+
+        document = show(lambda: room.get(path), draw, as_json=as_json, watch=watch)
     if check:
         raise typer.Exit(hive_verdict(document))
 

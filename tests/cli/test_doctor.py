@@ -11,6 +11,7 @@ from meshd.api.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
+from meshd.vocabulary import NodeId
 from tests.api.rig import Rig, member, served
 from tests.doctor.documents import findings, hive, peer
 from tests.fakes.chain import N1, N2
@@ -106,3 +107,13 @@ def test_a_running_node_with_the_memory_is_told_to_run_the_model(capacity_mb: in
     assert single.command.startswith(command)
     assert "meshd invite" in single.remedy
     assert ("on n2" in single.remedy) == (command == "meshd run tiny")
+
+
+def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
+    other = member(NodeId("3" * 32), "n3", (0, 32), model="other", digest="d2", num_layers=32)
+    room = Directory(N1).replace([member(N1, "n1", (0, 30)), member(N2, "n2", (0, 30)), other])
+    with served(Rig(directory=room)) as url:
+        assert run(["doctor", "--url", url, "--no-probe"]) == 3
+    text = capsys.readouterr().out
+    assert "without n3: layers 0..32 of other are gone" in text
+    assert "every layer is still there" not in text

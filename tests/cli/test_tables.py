@@ -140,3 +140,13 @@ def test_a_short_name_stands_beside_the_stored_one(command, name, short, tmp_pat
             "tiny",
             name,
         ]
+
+
+def test_the_hive_shows_every_model_unless_one_is_named(capsys):
+    with served(two_models("other")) as url:
+        assert run(["hive", "--check", "--url", url]) == 3
+        assert {"0..30 only on n1", "0..32 only on n2"} <= set(capsys.readouterr().out.splitlines())
+        assert run(["hive", "--model", "other", "--url", url]) == 0
+        assert "tiny" not in capsys.readouterr().out
+        assert run(["hive", "--json", "--url", url]) == 0
+        assert json.loads(capsys.readouterr().out)["model"] == "tiny"
