@@ -321,6 +321,8 @@ def _load(room: Client, wanted: str) -> str:
         waking = threading.Thread(target=_wake, args=(room, model["model"]), daemon=True)
         waking.start()
         _wait(room, name, waking.is_alive)
+    elif model["state"] == "observer" and model.get("reason", "").endswith("yet"):  # as in `node.status.settled`
+        _note("other nodes answer; this one is still starting")
     elif model["state"] in ("observer", "failed") and model.get("reason"):
         _note(f"other nodes answer; this one: {model['reason']}")
     for warning in room.get("/status")["warnings"]:

@@ -1,9 +1,12 @@
 """What ``meshd run`` offers, and how long it waits for what."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from meshd.cli.choices import Means, choices
 from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
+from meshd.cli.run_model import _load
 
 
 def test_offers_follow_memory_and_engines():
@@ -54,3 +57,16 @@ def test_the_model_of_an_older_node_is_found():
     status = {"model": "smollm2-135m@int8", "state": "ready"}
     assert own_model(status, "smollm2:135m") is status
     assert own_model(status, "other") is None
+
+
+@pytest.mark.parametrize(
+    ("reason", "note"), [("holds no layers yet", "this one is still starting"), ("no torch", "this one: no torch")]
+)
+def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
+    documents = {
+        "/status": {"model": "m", "models": [{"model": "m", "state": "observer", "reason": reason}], "warnings": []},
+        "/mesh/peers": {"self": None, "peers": []},
+        "/mesh/hive?model=m": {"model": "m", "status": "healthy"},
+    }
+    assert _load(SimpleNamespace(get=documents.get), "m") == "m"
+    assert capsys.readouterr().err == f"other nodes answer; {note}\n"
