@@ -1,14 +1,18 @@
 """The chat over a node of fakes: Markdown, stop, retry, edit, and the history."""
 
+import json
 from dataclasses import replace
+from urllib.parse import urlencode
 
 import pytest
 
+from meshd.directory import Directory
 from meshd.inference.text.text import TemplateFacts
-from tests.api.rig import SPEC, Rig, served
+from meshd.vocabulary import Endpoint
+from tests.api.rig import SPEC, Rig, member, served
 from tests.dashboard.browser import SHIFT, until
 from tests.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, send, shows
-from tests.fakes.chain import FakeChain
+from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS, ByteText
 
 pytestmark = pytest.mark.browser
@@ -129,6 +133,52 @@ def test_chats_and_settings_outlive_the_tab(browser, page, rig, url):
     other.activate("#forget")
     until(lambda: titles(page) == [], "everything is deleted")
     other.close()
+
+
+def test_another_node_takes_the_chats_and_answers_the_cut_question_again(page, rig, url):
+    other = Rig(FakeChain(rig.chain.ids), rig.text, rig.spec)
+    with served(other) as other_url:
+        nodes = [
+            member(node, name, (0, 30), http=Endpoint.parse(address.removeprefix("http://"), 80))
+            for node, name, address in ((N1, "n1", url), (N2, "n2", other_url))
+        ]
+        rig.directory, other.directory = Directory(N1).replace(nodes), Directory(N2).replace(nodes)
+        page.js("""localStorage['meshd.chat.big'] = JSON.stringify(
+          { id: 'big', updated: 9e12, turns: [{ question: 'too long', answer: 'x'.repeat(1e6) }] }
+        ); dispatchEvent(new StorageEvent('storage', { key: 'meshd.chat.big' }))""")
+        configure(page, system="Be brief.", temperature=1.5)
+        for question in ("apples", "pears"):
+            ask(page, question)
+            in_sidebar(page, "#chat-new")
+        rig.chain.hold_at = 5
+        send(page, "plums")
+        shows(page, ANSWER, "an an")
+        shows(page, "#nodes", "layers 0..30")
+        page.js("window.fetch = () => Promise.reject(new TypeError('the node is gone'))")
+        room_is(page, "lost")
+        page.activate("#notice a")
+        page.until(
+            f"location.origin === {other_url!r} && document.querySelector('.how')?.textContent.includes('tokens')"
+        )
+        assert answer(page) == "an answer"
+        assert prompt(other) == "system: Be brief.\nuser: plums\nassistant: "
+        assert [each.sampling for each in other.chain.requests] == [rig.chain.requests[-1].sampling]
+        assert len({each.sampling.seed for each in rig.chain.requests}) == 3
+        assert titles(page) == ["plums", "pears", "apples"]
+        assert "1 chat stayed behind" in page.text("#toast")
+
+        # Anybody can write such a link. It brings one chat and asks nothing, in this tab or from elsewhere.
+        for name, before in (("same tab", None), ("from elsewhere", "about:blank")):
+            cut, more = ({"id": each, "turns": [{"question": each}]} for each in (name, "more"))
+            fragment = urlencode({"key": "", "chat": json.dumps(cut), "other": json.dumps(more)})
+            if before:
+                page.send("Page.navigate", {"url": before})
+            page.js(f"location.href = '{other_url}/#{fragment}'")
+            shows(page, ".mine .words", name)
+            room_is(page, "ready")
+            assert (page.text(".how"), len(other.chain.requests)) == ("not finished", 1)
+            assert "more" not in titles(page)
+        page.send("Page.navigate", {"url": "about:blank"})
 
 
 def test_a_chat_goes_on_when_the_context_and_the_storage_are_full(page, rig):

@@ -119,11 +119,14 @@ def test_the_room_answers_and_survives_a_death_before_our_eyes(browser: Browser,
     until(lambda: page.text("#hive") == "healthy", "healthy again", PATIENCE_S)
     assert page.console == []
 
+    page.activate("[aria-label=Retry]")
+    page.until("document.querySelector('[aria-busy=true] .theirs .words')?.textContent.length > 5", PATIENCE_S)
     room.kill("n1")
+    shows(page, ".theirs .failed", "connection was lost")
     room_is(page, "lost")
     assert sorted(page.text("#notice .row").split()) == ["n2", "n3", "n4"]
     page.activate("#notice a")
     room_is(page, "ready")
     assert page.js("location.href") in [f"{node.url}/" for node in room.nodes.values() if node.alive]
-    assert answer(page) == text  # the key and the chat came along
+    assert answer(page) == text  # the key, the chat and its settings came along, and the cut answer is whole
     page.close()

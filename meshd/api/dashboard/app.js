@@ -2,21 +2,21 @@
 
 import * as answers from "./answers.js";
 import { sample } from "./charts.js";
-import { openChat, startChat } from "./chat.js";
+import { startChat } from "./chat.js";
 import { showDetails, startDetails } from "./details.js";
 import { $, say } from "./dom.js";
 import { showEvent } from "./timeline.js";
 import { Feed } from "./feed.js";
+import { arrive, handover } from "./handover.js";
 import { decodeChat } from "./history.js";
 import { startInvite } from "./invite.js";
-import { currentKey, startKey } from "./key.js";
+import { startKey } from "./key.js";
 import { viewOf } from "./room.js";
 import { startSettings } from "./settings.js";
 import { showLost, showStatus } from "./status.js";
 import { load, parse, save } from "./storage.js";
 import { startDialogs } from "./widgets.js";
 
-const MAX_FRAGMENT_CHARS = 900000; // Firefox refuses addresses over 1 MB
 const statuses = new Map(); // model -> its status when it was last shown
 let wanted = load("model") ?? "";
 let view = null;
@@ -35,12 +35,14 @@ const picker = {
 const feed = new Feed({
   model: picker.current,
   onRoom(room) {
+    const first = !view;
     view = viewOf(room);
     if (view.model) statuses.set(view.model, view.status);
     showStatus(view, picker.current());
     answers.showRoom(view);
     showDetails(room, view);
     sample(room);
+    if (first) arrive(fragment, view);
   },
   onEvent(event) {
     answers.hear(event);
@@ -52,13 +54,6 @@ const feed = new Feed({
     if (state === "lost") showLost(view, handover());
   },
 });
-
-// Browsers keep storage per address, so a link to another node carries the key and the open chat. Fragments are never sent.
-function handover() {
-  const fragment = new URLSearchParams({ key: currentKey() ?? "", chat: JSON.stringify(openChat()) });
-  if (String(fragment).length > MAX_FRAGMENT_CHARS) fragment.delete("chat");
-  return fragment;
-}
 
 const fragment = new URLSearchParams(location.hash.slice(1));
 history.replaceState(null, "", location.pathname); // keeps the key out of screenshots and bookmarks

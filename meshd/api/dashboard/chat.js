@@ -1,8 +1,19 @@
 // The chat: the open conversation, the message box and the list of chats. An answer continues while another chat is open.
 
-import { complete } from "./completion.js";
+import { complete, isCutOff } from "./completion.js";
 import { $, el, icon, keyed, patch, say } from "./dom.js";
-import { asMarkdown, chatById, deleteChat, findChats, newChat, newTurn, saveChat, startHistory, titleOf } from "./history.js";
+import {
+  asMarkdown,
+  chatById,
+  deleteChat,
+  findChats,
+  newChat,
+  newSeed,
+  newTurn,
+  saveChat,
+  startHistory,
+  titleOf,
+} from "./history.js";
 import { settings } from "./settings.js";
 import { load, save } from "./storage.js";
 import { fillTurn, isSendKey, makeTurn } from "./turn.js";
@@ -13,6 +24,7 @@ const NEAR_END_PX = 40;
 const running = new Map(); // chat -> AbortController
 let chat = newChat();
 let models = null;
+let arrived = null; // the chat that a link brought
 let drawTimer = null;
 let following = true; // the view stays at the end until the reader scrolls up
 
@@ -25,15 +37,32 @@ export function startChat(picker, carried) {
     if (!running.has(chat)) chat = chatById(chat.id) ?? newChat();
     drawAll();
   });
-  if (carried && carried.updated > (chatById(carried.id)?.updated ?? -1)) store(carried);
+  if (carried && isNewer(carried)) {
+    arrived = carried;
+    store(carried);
+  }
   startComposer();
   startScrolling();
   $("chat-new").addEventListener("click", () => open(newChat()));
   $("chat-save").addEventListener("click", download);
   $("history-search").addEventListener("input", drawList);
   // A phone may end a hidden tab without another event.
-  document.addEventListener("visibilitychange", () => [...running.keys()].forEach(store));
+  document.addEventListener("visibilitychange", () => [...running.keys()].forEach((each) => store(each)));
   open(chatById(carried?.id ?? load("open")) ?? chat);
+}
+
+const isNewer = ({ id, updated }) => updated > (chatById(id)?.updated ?? -1);
+
+// Adds chats from another node's page. They keep their dates, and so their order.
+export function takeChats(carried) {
+  for (const each of carried.filter(isNewer)) store(each, each.updated);
+  drawList();
+}
+
+// Repeats the last request of the chat that a link brought, if its answer was cut off. The same seed gives the same text.
+export function answerAgain(options) {
+  const turn = chat.turns.at(-1);
+  if (chat === arrived && isCutOff(turn)) ask(turn.question, chat.turns.length - 1, options, turn.seed || newSeed());
 }
 
 function open(chosen) {
@@ -46,24 +75,24 @@ function open(chosen) {
   focusComposer();
 }
 
-function store(changed) {
-  if (!saveChat(changed))
+function store(changed, updated) {
+  if (!saveChat(changed, updated))
     toast("This chat is not saved: the browser's storage is full or blocked. Delete old chats, or allow site data.");
 }
 
 // Asks a question as turn number `index`, in place of the turn that is there.
-async function ask(question, index = chat.turns.length) {
+async function ask(question, index = chat.turns.length, options = settings(), seed = newSeed()) {
   if (running.has(chat) || !question.trim()) return;
   const asked = chat;
   const stop = new AbortController();
   const earlier = asked.turns.slice(0, index);
-  const turn = newTurn({ question: question.trimEnd(), model: models.current() });
+  const turn = newTurn({ question: question.trimEnd(), model: models.current(), seed });
   asked.turns = [...earlier, turn];
   running.set(asked, stop);
   store(asked);
   open(asked);
   const status = () => models.status(turn.model);
-  await complete({ turn, earlier, settings: settings(), signal: stop.signal, status, changed: drawSoon });
+  await complete({ turn, earlier, settings: options, signal: stop.signal, status, changed: drawSoon });
   running.delete(asked);
   if (chatById(asked.id)) store(asked); // unless it was deleted meanwhile
   drawAll();

@@ -21,6 +21,9 @@ export async function complete(job) {
   }
 }
 
+// Whether the answer lost its connection or never ended, as opposed to being complete, stopped or refused.
+export const isCutOff = ({ error, speed, note }) => (error ? error === BROKEN : !speed && note !== "stopped");
+
 async function withRetries(job) {
   const { turn } = job;
   const answered = job.earlier.filter((each) => each.answer);
@@ -64,8 +67,9 @@ function requestOf({ turn, settings: { system, ...sampling } }, earlier) {
     ...earlier.flatMap((each) => [message("user", each.question), message("assistant", each.answer)]),
     message("user", turn.question),
   ];
+  const seed = Number(turn.seed);
   const options = { include_usage: true, include_route: true };
-  return { model: turn.model || undefined, messages, ...sampling, stream: true, stream_options: options };
+  return { model: turn.model || undefined, messages, ...sampling, seed, stream: true, stream_options: options };
 }
 
 // Returns why the answer was cut short, or "".

@@ -4,7 +4,7 @@
 import { load, names, remove, save, watch } from "./storage.js";
 
 const ENTRY = "chat.";
-const TEXTS = ["question", "answer", "reasoning", "model", "speed", "note", "error"];
+const TEXTS = ["question", "answer", "reasoning", "model", "speed", "note", "error", "seed"];
 const LISTS = ["route", "recoveries"];
 const chats = new Map();
 
@@ -24,6 +24,8 @@ export function startHistory(changedElsewhere) {
 
 // crypto.randomUUID does not exist over plain HTTP.
 export const newChat = () => ({ id: crypto.getRandomValues(new Uint32Array(2)).join("-"), updated: 0, turns: [] });
+
+export const newSeed = () => String(crypto.getRandomValues(new Uint32Array(1))[0]);
 
 // Returns a complete turn. Missing or mistyped fields are empty.
 export function newTurn(fields) {
@@ -50,8 +52,8 @@ export function findChats(text) {
 }
 
 // Returns whether the browser stored the chat. It stays in this tab either way.
-export function saveChat(chat) {
-  chat.updated = Date.now();
+export function saveChat(chat, updated = Date.now()) {
+  chat.updated = updated;
   chats.set(chat.id, chat);
   return save(ENTRY + chat.id, chat);
 }

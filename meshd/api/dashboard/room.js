@@ -6,6 +6,7 @@ const RATE_WINDOW_MS = 60000;
 const RATE_MIN_MS = 2000;
 
 export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state);
+export const isLoopback = (host) => /^(127(\.\d+){3}|localhost|\[::1\])$/.test(host);
 export const layersOf = (device) => device.layers ?? device.loading?.layers ?? null;
 
 export function stateOf(device) {

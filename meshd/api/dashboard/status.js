@@ -1,7 +1,7 @@
 // The room's state beside the chat: the model picker, the status pills and the notice above the message box.
 
 import { $, count, el, keyed, patch, say } from "./dom.js";
-import { headline, isPresent, withSample } from "./room.js";
+import { headline, isLoopback, isPresent, withSample } from "./room.js";
 import { announce, command } from "./widgets.js";
 
 const MAX_LINKS = 8;
@@ -25,12 +25,13 @@ export function showStatus({ model, models, devices, status }, chosen) {
   ]);
 }
 
-// The node that served the page is gone: links to the others. `fragment` carries the key and the open chat to them.
+// The node that served the page is gone: links to the others. `fragment` carries the key and the chats to them, and
+// the referrer shows them that the link is the room's own.
 export function showLost(view, fragment) {
   const devices = view?.devices ?? [];
   const name = devices.find((device) => device.node_id === view.self)?.name ?? "This device";
   const others = devices.filter((device) => device.node_id !== view.self && device.state === "alive" && reachable(device.http));
-  const link = (device) => el("a", { class: "button", href: `${device.http}/#${fragment}` }, device.name);
+  const link = ({ http, name }) => el("a", { class: "button", href: `${http}/#${fragment}`, referrerpolicy: "origin" }, name);
   const advice = others.length
     ? "Continue this chat on another device of the room:"
     : "Check the device and your network. The page keeps trying.";
@@ -47,8 +48,7 @@ export function showLost(view, fragment) {
 // A peer's loopback address is of use only to a browser on the same machine.
 function reachable(url) {
   const host = /^http:\/\/([\w.-]+|\[[\da-f:.]+\]):\d+$/.exec(url)?.[1];
-  const loopback = (name) => /^(127\.|localhost$|\[::1\]$)/.test(name);
-  return host !== undefined && (!loopback(host) || loopback(location.hostname));
+  return host !== undefined && (!isLoopback(host) || isLoopback(location.hostname));
 }
 
 function picker(models, chosen) {
