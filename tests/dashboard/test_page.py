@@ -24,6 +24,7 @@ from tests.fakes.chain import N1, N2, FakeChain
 pytestmark = pytest.mark.browser
 
 KEY = "correct-horse-battery-staple"
+GUEST_KEY = "mesh-ask-0123456789abcdef"
 NODES = "document.querySelectorAll('.node').length"
 WIDTHS = (380, 1400)
 
@@ -89,13 +90,18 @@ def test_a_key_is_asked_for_once_and_outlives_the_tab(browser: Browser) -> None:
 
 
 def test_a_key_in_the_link_is_taken_and_hidden(browser: Browser) -> None:
-    guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False))
-    with served(Rig(), guards=guards) as url:
+    keys = (ApiKey.of(KEY, Right.INFER), ApiKey.of(GUEST_KEY, Right.INFER))
+    with served(Rig(), guards=Guards(Access(keys, trust_loopback=False))) as url:
         page = browser.page(f"{url}/#key={KEY}")
         page.until(f"{NODES} === 2")
         assert KEY not in page.js("location.href")
         ask(page, "hello")
         assert route(page) == ["n1", "n2"]  # the right to infer is enough for the chat
+        assert "Invite" in page.text("#sidebar")
+
+        page.js(f"location.hash = 'key={GUEST_KEY}'")
+        page.until(f"location.hash === '' && {NODES} === 2")
+        assert "Invite" not in page.text("#sidebar")
         page.close()
 
 

@@ -62,7 +62,8 @@ def test_a_guest_may_chat_until_the_invite_is_revoked(browser: Browser, room: Lo
     room_is(guest, "ready")
     configure(guest, temperature=0, max_tokens=4)
     assert ask(guest, "hello")
-    in_sidebar(guest, "#invite-open")
+    assert guest.js("document.querySelector('#invite-open').hidden")
+    guest.click("#invite-open")  # the node refuses all the same
     guest.activate("#invite-create")
     shows(guest, "#invite-result", "may not invite")
 

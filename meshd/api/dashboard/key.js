@@ -10,6 +10,9 @@ let asking = null;
 
 export const currentKey = () => key;
 
+// Whether the key is that of an ask-only invite. This only tidies the page: the node checks the rights.
+export const isGuest = () => Boolean(key?.startsWith("mesh-ask-"));
+
 export function startKey(fromLink) {
   untried = [fromLink, load("key")].filter((each) => typeof each === "string" && !faultOf(each));
   if (untried.length) use(untried.shift());
@@ -28,6 +31,7 @@ export function startKey(fromLink) {
 function use(entered) {
   key = entered;
   save("key", key);
+  $("invite-open").hidden = isGuest();
 }
 
 function faultOf(text) {
