@@ -98,10 +98,12 @@ def test_a_key_in_the_link_is_taken_and_hidden(browser: Browser) -> None:
         ask(page, "hello")
         assert route(page) == ["n1", "n2"]  # the right to infer is enough for the chat
         assert "Invite" in page.text("#sidebar")
+        assert "Add a model" in page.text("#model")
 
         page.js(f"location.hash = 'key={GUEST_KEY}'")
         page.until(f"location.hash === '' && {NODES} === 2")
         assert "Invite" not in page.text("#sidebar")
+        assert "Add a model" not in page.text("#model")
         page.close()
 
 
@@ -133,6 +135,12 @@ def test_every_width_fits_and_every_text_can_be_read(page: Page, width: int, dar
     assert page.js("document.documentElement.scrollWidth") == width  # at once, before anything is drawn anew
     ask(page, "hello")
     assert (page.js(CONTRAST), page.violations()) == ([], [])
+    page.tab_to("#model")
+    page.press("ArrowDown")
+    assert "meshd run" in page.text("#add-model[open]")
+    assert page.js("[model.value, localStorage['meshd.model']]") == ["tiny", '"tiny"']
+    assert (page.js(CONTRAST), page.violations()) == ([], [])
+    page.press("Escape")
     page.click("#details-open")
     assert page.js("details.scrollWidth === details.clientWidth")
     assert (page.js(CONTRAST), page.violations()) == ([], [])

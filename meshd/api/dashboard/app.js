@@ -13,7 +13,7 @@ import { startInvite } from "./invite.js";
 import { startKey } from "./key.js";
 import { viewOf } from "./room.js";
 import { startSettings } from "./settings.js";
-import { showLost, showStatus } from "./status.js";
+import { showLost, showStatus, startPicker } from "./status.js";
 import { load, parse, save } from "./storage.js";
 import { startDialogs } from "./widgets.js";
 
@@ -58,8 +58,8 @@ const feed = new Feed({
 const fragment = new URLSearchParams(location.hash.slice(1));
 history.replaceState(null, "", location.pathname); // keeps the key out of screenshots and bookmarks
 addEventListener("hashchange", () => location.hash.includes("key=") && location.reload()); // a new link in the same tab
-$("model").addEventListener("change", () => picker.choose($("model").value));
 startDialogs();
+startPicker(picker);
 startKey(fragment.get("key"));
 startSettings();
 startInvite();

@@ -1,12 +1,24 @@
 // The room's state beside the chat: the model picker, the status pills and the notice above the message box.
 
 import { $, count, el, keyed, patch, say } from "./dom.js";
+import { isGuest } from "./key.js";
 import { headline, isLoopback, isPresent, withSample } from "./room.js";
 import { announce, command } from "./widgets.js";
 
 const MAX_LINKS = 8;
+const ADD = { name: "Add a model…" }; // the picker's last entry
 let samples = [];
 let sampledModel = "";
+
+export function startPicker({ current, choose }) {
+  $("add-model-list").append(command("meshd run"));
+  $("add-model-run").append(command("meshd run qwen3-4b"));
+  $("model").addEventListener("change", () => {
+    if ($("model").value !== ADD.name) return choose($("model").value);
+    $("model").value = current();
+    $("add-model").showModal();
+  });
+}
 
 export function showStatus({ model, models, devices, status }, chosen) {
   samples = withSample(model === sampledModel ? samples : [], status, performance.now());
@@ -56,10 +68,10 @@ function picker(models, chosen) {
   const make = ({ name }) => el("option", { value: name });
   keyed(
     $("model"),
-    models,
+    isGuest() ? models : [...models, ADD],
     ({ name }) => name,
     make,
-    (option, { name, note }) => say(option, `${name} (${note})`),
+    (option, { name, note }) => say(option, note ? `${name} (${note})` : name),
   );
   if ($("model").value !== chosen) $("model").value = chosen;
   say($("model-name"), chosen.split("/").at(-1));
