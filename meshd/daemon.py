@@ -175,7 +175,7 @@ class Daemon:
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
-        self.app = App(self.node, more_routes=self.invite_api.routes())
+        self.app = App(self.node, more_routes=self.invite_api.routes(), stored=self.store.names)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)
 
