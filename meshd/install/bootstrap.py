@@ -227,22 +227,23 @@ def _able_to_join() -> Path | None:
 def _run(source: str, engine: str, link: str | None) -> int:
     if "://" in source and not link:  # only an invite's line names a URL
         raise InstallFailed("this line is cut off before --join; copy the whole line again")
-    program, advice = _able_to_join() if link else None, ""
-    if program is None:
-        program = install(source)
-        commands = [program] if _WINDOWS else [program, _program("mass-equip")]  # which does not run on Windows
-        advice = "\n".join(dict.fromkeys(filter(None, map(expose, commands))))
-    # Join first: an engine may take longer to download than the invite lasts.
-    status = subprocess.call([program, "join", link]) if link else 0
-    if status == 0 and engine != "none" and program.resolve() == _program("meshd").resolve():
-        status = subprocess.call([program, "install", engine])
-        if status and link:
-            note("this device is in the room and takes requests; it holds layers once it has an engine")
-            status = 0
-    if advice:
-        note(advice)
-    if status == 0 and not link:
-        note("meshd is installed; next: meshd run")
+    program = (_able_to_join() if link else None) or install(source)
+    ours = program.resolve() == _program("meshd").resolve()
+    commands = [_program("meshd")] if _WINDOWS else [_program("meshd"), _program("mass-equip")]  # not for Windows
+    advice = "\n".join(dict.fromkeys(filter(None, map(expose, commands if ours else ()))))
+    try:
+        # Join first: an engine may take longer to download than the invite lasts.
+        status = subprocess.call([program, "join", link]) if link else 0
+        if status == 0 and engine != "none" and ours:
+            status = subprocess.call([program, "install", engine])
+            if status and link:
+                note("this device is in the room and takes requests; it holds layers once it has an engine")
+                status = 0
+        if status == 0 and not link:
+            note("meshd is installed; next: meshd run")
+    finally:  # last, and after Ctrl-C too: without it no command is found
+        if advice:
+            note(advice)
     return status
 
 

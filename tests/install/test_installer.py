@@ -146,3 +146,18 @@ def test_both_commands_are_exposed_with_one_piece_of_advice(tmp_path, monkeypatc
     assert bootstrap.main([".", "--engine", "none"]) == 0
     assert (tmp_path / "bin/mass-equip").samefile(programs / "mass-equip")
     assert capsys.readouterr().err.count("not on your PATH") == 1
+
+
+def test_a_second_paste_names_the_path_even_if_it_is_interrupted(tmp_path, monkeypatch, capsys):
+    def interrupted(_command):
+        raise KeyboardInterrupt
+
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_BIN_HOME", str(tmp_path / "bin"))
+    program = bootstrap._program("meshd")
+    program.parent.mkdir(parents=True)
+    program.touch(0o755)
+    monkeypatch.setattr(bootstrap, "_able_to_join", lambda: program)
+    monkeypatch.setattr(bootstrap.subprocess, "call", interrupted)
+    assert bootstrap.main([".", "--join", "LINK"]) == 130
+    assert "not on your PATH" in capsys.readouterr().err.splitlines()[-1]
