@@ -1,6 +1,6 @@
 """Tensor parallelism: one stream on a node whose replica shares its products, against a node of the same room without the flag.
 
-Every node has all layers and one thread. Links are loopback, and, as root, network namespaces behind a switch with 1 Gbit/s and
+Every node has all layers and one core. Links are loopback, and, as root, network namespaces behind a switch with 1 Gbit/s and
 a delay. The switch runs on the same cores, which counts against the pair. Both nodes must give the same tokens. Then the partner
 is killed in mid-answer. 1B and 8B have a Llama 3's shape and random weights.
 
@@ -13,8 +13,6 @@ import tempfile
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-
-import trio
 
 from benchmarks import Recorder, _clients
 from benchmarks._delay import delayed
@@ -54,17 +52,19 @@ def _room(stack, model, delay_ms):
     flags = [*key, "--threads", "1", "--layers", str(model.spec.whole), "--capacity-mb", "7000", "--no-admit"]
     api_key = mesh_key.load(Path(key[1])).api_keys()[0]
     room = stack.enter_context(LocalRoom(model.name, store=model.path.parent, common=flags, key=api_key))
+    cores = sorted(os.sched_getaffinity(0))  # else the kernel wakes the partner on the leader's core
     for host, name in enumerate(("leader", "partner", "alone")):
-        where = {"host": net.address(host), "within": net.words(host, [])} if net else {}
-        room.add(name, *([] if name == "alone" else ["--tensor-parallel"]), **where)
+        core = ["taskset", "-c", str(cores[host % 2])]
+        address, within = (net.address(host), net.words(host, core)) if net else (f"127.0.0.{2 + host}", core)
+        room.add(name, *([] if name == "alone" else ["--tensor-parallel"]), host=address, within=within)
     room.wait(replicas=3, timeout_s=240)
     return room
 
 
 def _compare(room, row):
-    def ask(name):
-        how = {"tokens": IDS, "max_tokens": TOKENS, "route": [name], "drafts": False}
-        return trio.run(partial(_clients.ask, room.nodes[name], **how))
+    def ask(name, **fault):
+        with room.client(name) as client:
+            return streamed(client, prompt=None, tokens=IDS, max_tokens=TOKENS, route=[name], drafts=False, **fault)
 
     with room.client("leader") as client:
         until(
@@ -75,10 +75,9 @@ def _compare(room, row):
         for number in range(ROUNDS):
             answers = {name: ask(name) for name in ("leader", "alone")[:: -1 if number % 2 else 1]}
             assert answers["leader"].tokens == right, "the pair changed the answer"
-            rates.append([_clients.rate([answers[name]]) for name in ("leader", "alone")])
+            rates.append([answers[name].final["timings"]["tokens_per_s"] for name in ("leader", "alone")])
         gains, status = [ours / alone for ours, alone in rates], client.get("/status")
-        how = {"prompt": None, "tokens": IDS, "max_tokens": TOKENS, "route": ["leader"]}
-        assert streamed(client, **how, strike=lambda _names: room.kill("partner"), after=3).tokens == right
+        assert ask("leader", strike=lambda _names: room.kill("partner"), after=3).tokens == right
     row(
         alone_per_s=statistics.median(alone for _, alone in rates),
         gain=statistics.median(gains),

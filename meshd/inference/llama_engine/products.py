@@ -111,26 +111,13 @@ class Matrix:
 
     name: str  # the same on every device
     layer: int
+    rows: int
+    width: int
+    repacked: bool
+    kind: tuple[int, ...]  # all that selects its kernels
     address: int
     weights: GgmlTensor
     node: GgmlTensor
-
-    @property
-    def rows(self) -> int:
-        return int(self.weights.ne[1])
-
-    @property
-    def width(self) -> int:
-        return int(self.weights.ne[0])
-
-    @property
-    def repacked(self) -> bool:
-        return bool(self.weights.extra)
-
-    @property
-    def kind(self) -> tuple[int, int, int, bool]:
-        """What selects its kernels."""
-        return self.weights.type, self.rows, self.width, self.repacked
 
 
 def matrix_of(node: GgmlTensor, name: str, layer: int) -> Matrix | None:
@@ -138,8 +125,14 @@ def matrix_of(node: GgmlTensor, name: str, layer: int) -> Matrix | None:
     weights, rows = (GgmlTensor.from_address(address) for address in node.src[:2])
     if weights.op or weights.ne[2:] != [1, 1] or rows.type != _FLOAT32:
         return None
-    kept = GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags)
-    return Matrix(name, layer, node.src[0], GgmlTensor.from_buffer_copy(weights), kept)
+    (width, count), repacked = weights.ne[:2], bool(weights.extra)
+    kind, operator = (
+        (weights.type, count, width, repacked),
+        GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags),
+    )
+    return Matrix(
+        name, layer, count, width, repacked, kind, node.src[0], GgmlTensor.from_buffer_copy(weights), operator
+    )
 
 
 class Multiplier:

@@ -36,7 +36,8 @@ def _patient(monkeypatch):
     """Neither a busy machine nor the size of a tiny model makes the leader give its partner up."""
     for name in ("SLOWEST_MS", "_CONNECT_S", "_GRACE_S"):
         monkeypatch.setattr(leader, name, 1e4 if name == "SLOWEST_MS" else 30.0)
-    monkeypatch.setattr(balance.Balance, "pays", lambda *_: True)
+    monkeypatch.setattr(balance, "CREDITS", (1e9, 1e9))
+    monkeypatch.setattr(balance, "_REFERENCES", 1)
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +94,7 @@ def test_a_pair_gives_the_bits_of_one(tmp_path, architecture, kind):
         pair(ours, other)
         answers_right(ours, model)
         state = state_of(ours)
-        assert (state.fault, state.products >= 5 * 4 * 2) == ("", True)
+        assert (state.fault, state.products >= 30) == ("", True)
 
 
 def test_the_partners_results_are_really_used(model, monkeypatch):

@@ -79,30 +79,32 @@ class Leader:
 
     def products_of(self, group: Group, rows: Array) -> list[Array]:
         """The product of ``rows`` with each matrix."""
-        product, began = self._multiplier.product, time.perf_counter()
-        if not (self.shares(group, len(rows)) and self._caught_up()):
-            return [product(matrix, rows, 0, matrix.rows) for matrix in group]
-        balance = self._balance(group, len(rows))
-        cuts = [_cut(matrix.rows, balance.share) for matrix in group]
-        self._send(
-            pack(ProductOrder([(matrix.name, cut) for matrix, cut in zip(group, cuts, strict=True)], rows.tobytes()))
-        )
-        sent, ends = time.perf_counter(), [cuts[0] + STRIPE, *cuts[1:]]
-        ours = [product(matrix, rows, 0, end) for matrix, end in zip(group, ends, strict=True)]
-        computed = time.perf_counter()
-        alone_s = (computed - sent) * sum(matrix.rows for matrix in group) / sum(ends)
-        message = self._receive(alone_s - (computed - sent) + _GRACE_S)
-        waited_s = time.perf_counter() - computed
+        balance, began = self._balance(group, len(rows)), time.perf_counter()
+        if (alone_s := balance.alone_s) is not None and self.shares(group, len(rows)) and self._caught_up():
+            whole, waited_s = self._shared(group, rows, balance.share, patience_s=balance.share * alone_s + _GRACE_S)
+            if (now := time.perf_counter()) >= self._busy_until:  # a busy partner says nothing about the balance
+                balance.record_shared(now, waited_s=waited_s, took_s=now - began)
+            return whole
+        whole = [self._multiplier.product(matrix, rows, 0, matrix.rows) for matrix in group]
+        if alone_s is None:
+            balance.record_alone(time.perf_counter() - began)
+        return whole
+
+    def _shared(self, group: Group, rows: Array, share: float, *, patience_s: float) -> tuple[list[Array], float]:
+        """The products, and how long the partner was waited for."""
+        product, cuts = self._multiplier.product, [_cut(matrix.rows, share) for matrix in group]
+        parts = list(zip(group, cuts, strict=True))
+        self._send(pack(ProductOrder([(matrix.name, cut) for matrix, cut in parts], rows.tobytes())))
+        ours = [product(matrix, rows, 0, cut + STRIPE * (matrix is group[0])) for matrix, cut in parts]
+        message, waited_s = self._receive(0.0), 0.0
+        if message is None:
+            began = time.perf_counter()
+            message, waited_s = self._receive(patience_s), time.perf_counter() - began
         theirs = self._parts_untrusted(message, group, cuts, ours[0]) if message else None
         self.products += theirs is not None
-        theirs = theirs or [product(matrix, rows, cut, matrix.rows) for matrix, cut in zip(group, cuts, strict=True)]
-        whole = [
-            np.concatenate([own[:, :cut], other], axis=1) for own, cut, other in zip(ours, cuts, theirs, strict=True)
-        ]
-        now = time.perf_counter()
-        if now >= self._busy_until:  # a busy partner says nothing about the balance
-            balance.record(now, alone_s=alone_s, waited_s=waited_s, took_s=now - began)
-        return whole
+        theirs = theirs or [product(matrix, rows, cut, matrix.rows) for matrix, cut in parts]
+        halves = zip(ours, cuts, theirs, strict=True)
+        return [np.concatenate([own[:, :cut], other], axis=1) for own, cut, other in halves], waited_s
 
     def _balance(self, group: Group, n: int) -> Balance:
         return self._balances[group[0].kind, len(group), n.bit_length()]
