@@ -186,7 +186,8 @@ class Batcher(Generic[Tag]):
 #
 # If all sessions arrive together after this stage idled for a step or more, the stages are taking turns (a pipeline bubble). The
 # tick then takes half of them, so the next stage starts while this one computes the rest. From then on two micro-batches
-# alternate and no stage idles. Times are seconds.
+# alternate and no stage idles. If they are unequal, each stage would wait for the other half of the time. So the larger leaves
+# some steps behind, which wait for the smaller. Times are seconds.
 
 SHARE: Final = 0.1  # of a step: longest wait for sessions that return directly
 # The same for sessions that return through other stages. A split batch stays split, and each part costs nearly a full tick. On
@@ -211,6 +212,7 @@ class BatchWindow:
         self._ended = float("-inf")
         self._first = self._newest = float("-inf")  # arrivals since the last tick
         self._waits_since: float | None = None  # when the next tick was first held back
+        self._left_behind = False
 
     @property
     def step_s(self) -> float | None:
@@ -233,6 +235,9 @@ class BatchWindow:
         """Record a tick in which ``sessions`` decoded. ``alone``: it had no chunk of a long run."""
         self._ticks.append(frozenset(sessions))
         self._ended, self._waits_since = now, None
+        if self._left_behind and self._step_s is not None:  # as if the smaller micro-batch had begun to arrive
+            self._first = self._newest = now + QUIET * self._step_s
+        self._left_behind = False
         if sessions and alone:
             self._step_s = _newer(self._step_s, took_s)
         for session in sessions:
@@ -245,7 +250,13 @@ class BatchWindow:
         if self._step_s is None or self._return_s is None or waiting < 2:
             return waiting
         idle = now - self._ended >= self._step_s <= self._return_s
-        return -(-waiting // 2) if idle and waiting >= len(frozenset[Hashable]().union(*self._ticks)) else waiting
+        if idle and waiting >= len(frozenset[Hashable]().union(*self._ticks)):
+            return -(-waiting // 2)
+        *_, before, last = frozenset[Hashable](), *self._ticks
+        alternate = last and before and last.isdisjoint(before) and self._return_s > SHARE_AFAR * self._step_s
+        taken = min(waiting, -(-(waiting + len(last)) // 2)) if alternate else waiting
+        self._left_behind = taken < waiting
+        return taken
 
     def wait_s(self, now: float, waiting: int) -> float:
         """How long to wait for more while ``waiting`` decode steps are here; 0: begin."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -112,6 +113,14 @@ def test_sessions_in_step_are_parted_until_both_stages_work_at_once() -> None:
     assert set(chain.batches[0][-20:]) == {4} == set(chain.batches[1][-20:])
     in_step = 8 * 3.0 / (2 * STEP_S * 2 + 0.001)
     assert chain.tokens > 1.25 * in_step
+
+
+@pytest.mark.parametrize("ahead", [1, 2, 3])
+def test_unequal_micro_batches_even_out(ahead: int) -> None:
+    chain = Chain(8)
+    chain.here = [list(range(ahead, 8)), list(range(ahead))]
+    chain.run(3.0)
+    assert set(chain.batches[0][-20:]) == {4} == set(chain.batches[1][-20:])
 
 
 def test_who_decodes_alone_is_not_kept_waiting() -> None:
