@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.dtypes import DTYPES
+from meshd.inference.llama_engine.devices import llama_may_have_gpus
 
 # A backend, as torch's version.py names it -> the device files of its drivers on Linux. ``dxg`` is WSL's, ``nvmap`` a Jetson's.
 _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg"), "xpu": ("dri/renderD*", "dxg")}
@@ -99,6 +100,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         # Threads sync after every operator. 5000 is no faster, and takes three times as long beside a busy program.
         spins=1000,
         gpus="meshd.inference.llama_engine.devices",
+        may_have_gpus=llama_may_have_gpus,
     ),
 }
 

@@ -117,3 +117,19 @@ def test_a_build_for_a_lesser_processor_is_named(tmp_path, line, built, lacks):
     (tmp_path / "proc/cpuinfo").write_text(f"processor\t: 0\n{line}\n")
     warnings = unused_features(built, processor_features(tmp_path))
     assert [warning.partition("without ")[2].partition(",")[0] for warning in warnings] == lacks
+
+
+@pytest.mark.parametrize(
+    ("files", "may"),
+    [
+        (["libggml-base.so.1", "libggml-cpu.so", "libggml-rpc.so", "libllama.so"], False),
+        (["ggml-base.dll", "ggml-cpu-haswell.dll", "ggml-cuda.dll"], True),
+        (["libggml-cpu.dylib", "libggml-blas.dylib", "libggml-metal.dylib"], True),
+        (["libllama.so"], True),
+    ],
+)
+def test_llama_is_asked_for_gpus_unless_it_has_only_the_processors_backend(tmp_path, monkeypatch, files, may):
+    for name in files:
+        (tmp_path / name).touch()
+    monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
+    assert ENGINES["llama"].may_have_gpus() == may

@@ -31,13 +31,26 @@ _FEATURES: Final = (
 )
 
 
+def _libraries() -> Path:
+    """The folder of ``llama-cpp-python``'s shared libraries, or that package's override."""
+    package = importlib.util.find_spec("llama_cpp")
+    return Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(str(package and package.origin)).parent / "lib")
+
+
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
-    """Load a shared library from ``llama-cpp-python``, or from that package's override folder."""
-    package = importlib.util.find_spec("llama_cpp")
-    folder = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(str(package and package.origin)).parent / "lib")
+    """Load one of llama.cpp's libraries."""
     names = (f"lib{name}.so", f"lib{name}.dylib", f"{name}.dll")
-    return ctypes.CDLL(str(next(path for path in folder.iterdir() if path.name in names)))
+    return ctypes.CDLL(str(next(path for path in _libraries().iterdir() if path.name in names)))
+
+
+def llama_may_have_gpus() -> bool:
+    """False if llama.cpp was built with no backend beside the processor's, each of which is a library of its own."""
+    try:
+        backends = {found[1] for path in _libraries().iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
+    except OSError:
+        return True
+    return "cpu" not in backends or not backends <= {"base", "cpu", "blas", "rpc"}
 
 
 def backend_call(name: str, result: Any, *arguments: Any) -> Any:

@@ -185,7 +185,7 @@ class LlamaStage:
         self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
         experts = (kind for name, kind in facts.types.items() if "_exps" in name)
         tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in experts)
-        self._precise = precise
+        self._precise, self._repacked = precise, repacked
         self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
         self.pairs = not (gpu or precise) and bool(product_operator())
         self._products = AnswerProducts(self._matrices, threads, exact=self.deterministic)
@@ -432,8 +432,8 @@ class LlamaStage:
             return [f"on a GPU ({model}) the last bits of a row depend on its company: a recovery may change tokens"]
         if self.deterministic:
             self._limit_company(rows, logits=False)
-            # Separately: the head rounds its input, hiding differences in the layers.
-            if self.layers.end == self.num_layers:
+            # Separately: the head rounds its input, hiding differences in the layers. As planes it needs no trial.
+            if self.layers.end == self.num_layers and (self._repacked or not self.pairs):
                 self._limit_company(rows, logits=True)
         slow = ["llama.cpp rounds otherwise for several rows: answers are computed one row at a time"]
         return (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())

@@ -4,8 +4,8 @@ The share settles where half of the partner's results are there when the leader 
 speeds and for the link's delay and bandwidth, without a model of any of them.
 
 Now and then the leader computes a product alone, as the reference. What shared products save against it is their credit, and
-sharing pauses when that is used up. So noise does not stop a pair that gains, and one that cannot gain stops after a few products.
-Times are monotonic seconds.
+sharing pauses when that is used up. So noise does not stop a pair that gains, and one that cannot gain stops after a few
+products. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ CREDITS: Final = (4.0, 20.0)  # in products: the first, and the most
 PAUSES_S: Final = (1.0, 120.0)  # the pause doubles from the first to the second, until the credit has been full
 _REFERENCES: Final = 5
 _REFERENCE_EVERY: Final = 32  # shared products
+_DETOUR_S: Final = 0.0001  # what leaving the graph costs; the reference pays it too (measured)
 _STEP: Final = 0.015
 _LONGEST_STEP: Final = 0.06  # one late result says little
 
@@ -50,7 +51,9 @@ class Balance:
         alone_s = median(self._alone)
         change = -min(_LONGEST_STEP, max(_STEP, waited_s / alone_s / 8)) if waited_s else _STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))
-        saved = max(-1.0, 1.0 - LEAST_GAIN - took_s / alone_s)  # a larger loss is this device's own hiccup
+        saved = max(
+            -1.0, 1.0 - LEAST_GAIN - (took_s + _DETOUR_S) / alone_s
+        )  # a larger loss is this device's own hiccup
         self._credit, self._count = self._credit + saved, self._count + 1
         if self._credit < 0.0:
             self._pause_s = min(PAUSES_S[1], max(PAUSES_S[0], 2 * self._pause_s))
