@@ -30,6 +30,10 @@ ACK_S: Final = 20.0  # a standby's engine stores a piece between two of its own 
 RETRY_S: Final = (1.0, 30.0)  # a standby that failed is left alone for the first; the time doubles up to the second
 PIECE_BYTES: Final = (128 << 10, 4 * MB)
 _PIECE_S: Final = 0.25  # within those bounds, a piece takes this long on its link
+# An engine computes nothing while it exports, and large buffers are fresh memory at every station. So pieces stay small unless
+# the copy is far behind.
+_SMALL_BYTES: Final = 384 << 10
+_BACKLOG_PIECES: Final = 6
 _BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
 _UNACKED: Final = 16  # fragments
 _SNAPSHOT_MS_PER_MB: Final = 200.0  # compute that must be at stake before a recurrent state is sent again
@@ -54,6 +58,7 @@ class _Feed:
     have: int = 0
     told: int = 0
     snapshot_bytes: int = 0
+    row_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -202,6 +207,7 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S
+            size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             size = int(min(PIECE_BYTES[1], max(PIECE_BYTES[0], size)))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             rest = await self._send_paced(path, feed.stream, memoryview(made.piece))
@@ -209,6 +215,7 @@ class CopySender:
             await self._send(path, feed.stream, last)
             if await _ack(feed.stream) != made.end:
                 raise BadFrame("the standby acknowledged another position")
+        feed.row_bytes = (len(made.piece) - made.snapshot_bytes) // max(1, made.end - feed.have)
         feed.have, feed.snapshot_bytes = made.end, made.snapshot_bytes
 
     async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
