@@ -4,7 +4,7 @@ BIN := .venv/bin
 SYSTEM_PYTHON ?= /usr/bin/python3
 SOAK_MINUTES ?= 60
 # Rooms of daemons are one worker's, one after another, and all else is for the others (tests/conftest.py).
-JOBS ?= 2
+JOBS ?= 3
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -239,6 +239,7 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
     ("files", "more"),
     [
         ("user_text.py", ()),
+        ("install/bootstrap.py", ()),
         ("fleet/device/*.py", ("meshd.fleet.device", "meshd.system", "meshd.user_text")),
         (
             "fleet/**/*.py",
@@ -246,6 +247,7 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
                 "meshd.fleet",
                 "meshd.__version__",
                 "meshd.system",
+                "meshd.install.bootstrap",
                 "meshd.install.wheel",
                 "meshd.errors",
                 "meshd.user_text",
