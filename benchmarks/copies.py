@@ -27,6 +27,7 @@ from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.models import ensure
+from meshd.copies.settings import CopySettings
 from meshd.election.settings import ElectionSettings
 from meshd.identity import mesh_key
 
@@ -101,13 +102,15 @@ def struck(room, ids, right, fault, *, after, pause_s=0.0):
 
 
 def stalls(recorder):
+    # The faults are spread over the time from one piece to the next.
+    moments = [17 + number * CopySettings().lag_rows // ROUNDS for number in range(ROUNDS)]
     with a_room() as room:
         for context in CONTEXTS:
             ids = prompt(context)
             calm = answer(room, ids, 80 if context < 2000 else 48)
             recorder.row(kind=KIND, context=context, read_ms=calm.first_ms, usual_ms=statistics.median(calm.gaps_ms))
             for fault in FAULTS:
-                found = [struck(room, ids, calm.tokens, fault, after=20 + number % 7) for number in range(ROUNDS)]
+                found = [struck(room, ids, calm.tokens, fault, after=after) for after in moments]
                 replayed = max(
                     (one["replayed_tokens"] for _, got in found for one in got.last["recoveries"]), default=0
                 )
