@@ -72,20 +72,12 @@ class Standby:
     @asynccontextmanager
     async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
         """Open a copy. It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once."""
-        earlier = (one for one in self.catalog.values() if one.session != offer.session and not one.foreign(arith))
-        found = matches(earlier if engine.info.rewinds else (), offer.transcript, offer.layers, arith)
-        shared, base = found[0] if found else (0, None)
         holding = self.catalog.setdefault(offer.session, Holding(offer.session))
         holding.transcript.extend(offer.transcript)
-        holding.sources |= {**(base.sources if base else {}), source: arith}
+        holding.sources[source] = arith
         holding.writers, holding.until = holding.writers + 1, math.inf
         try:
-            begin = BeginCopy(offer.session, offer.layers, base=base.session if base else None, shared=shared)
-            holding.parts[offer.layers] = await engine.begin_copy(begin)
-            if base and not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
-                base.until = min(
-                    base.until, trio.current_time() + HOLD_S
-                )  # later prompts find all of it in the new copy
+            holding.parts[offer.layers] = await self._begin(engine, holding, arith, offer)
             yield holding
         finally:
             holding.writers -= 1
@@ -93,3 +85,15 @@ class Standby:
                 keep_s = self._settings.keep_s if holding.transcript.prompt_len >= BLOCK_TOKENS else 0.0
                 holding.until = trio.current_time() + max(HOLD_S, keep_s)
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
+
+    async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:
+        """Open the engine's copy from the best earlier one that it has not evicted; return the positions that it has."""
+        earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
+        for shared, base in matches(earlier if engine.info.rewinds else (), offer.transcript, offer.layers, arith):
+            holding.sources = base.sources | holding.sources
+            if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
+                if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
+                    # Later prompts find all of it in the new copy.
+                    base.until = min(base.until, trio.current_time() + HOLD_S)
+                return have
+        return await engine.begin_copy(BeginCopy(offer.session, offer.layers))

@@ -157,7 +157,7 @@ class CopyStore:
         copy.ended = False
         base = self._copies.get(ask.base or ask.session, copy)
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
-            if layer not in copy.planes:
+            if layer not in copy.planes or not copy.planes[layer].end:
                 shared = base.planes.get(layer)
                 copy.planes[layer] = shared.up_to(ask.shared) if shared else _Column(width, ask.first, ask.first)
             if snapshot:

@@ -286,6 +286,20 @@ async def test_a_chat_sends_each_turn_once_and_its_copies_expire():
         assert room.nodes[2].engine._sessions.copies.used_bytes == 0
 
 
+@pytest.mark.parametrize("evicted", [0, -1])
+@virtual
+async def test_a_copy_starts_from_an_earlier_one_that_the_engine_has_not_evicted(evicted):
+    async with room_of(WHOLE, WHOLE) as room:
+        standby, counters = room.nodes[2], room.nodes[1].copies.counters
+        for _ in range(2):
+            await room.ask(ENTRY, over(1, max_tokens=30))
+        await room.quiet()
+        standby.engine.end_copy(list(standby.copies._standby.catalog)[evicted], keep=False)
+        before = counters["copy_sent_bytes"]
+        await room.ask(ENTRY, over(1, max_tokens=30))
+        assert counters["copy_sent_bytes"] < 1.3 * before
+
+
 class HalfRightDrafts:
     def __init__(self, rng):
         self.rng = rng
