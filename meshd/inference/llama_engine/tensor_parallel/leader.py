@@ -26,7 +26,7 @@ from meshd.inference.llama_engine.tensor_parallel.balance import Balance
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 
-SLOWEST_MS: Final = 2.5  # round trip; beyond it nothing is gained (docs/benchmarks.md). Wi-Fi rarely reaches it
+SLOWEST_MS: Final = 2.5  # round trip; beyond it the exchanges cost what sharing saves. Wi-Fi rarely reaches it
 SILENT_S: Final = 10.0
 _CONNECT_S: Final = 0.25  # answers wait meanwhile, as they do for a message that cannot be sent
 _PINGS: Final = 9
