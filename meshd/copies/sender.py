@@ -125,7 +125,8 @@ class CopySender:
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
-        if run.start < run.prompt_len:  # the first token goes first
+        # The prompt goes first. After the last of several chunks a hop is idle while later hops read, so it copies then.
+        if run.start + run.n < run.prompt_len or not run.start:
             return
         if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
             one.due.set()

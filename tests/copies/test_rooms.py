@@ -148,6 +148,16 @@ async def test_under_a_rate_limit_the_copy_lags_and_catches_up():
 
 
 @virtual
+async def test_a_hop_copies_its_prompt_while_a_later_hop_still_reads():
+    async with room_of(FRONT, FRONT, lag_s=60.0) as room:
+        await room.add(3, BACK, step_ms=400.0)
+        copies, behind = room.nodes[1].copies, []
+        await room.ask(ENTRY, over(1, 3, max_tokens=2), on_token=lambda _: behind.append(copies.behind))
+        assert behind[0] <= 1
+        assert copies.counters["copy_sent_bytes"] > 0
+
+
+@virtual
 async def test_a_drain_hands_the_state_over():
     async with room_of(FRONT, BACK, BACK) as room:
 
