@@ -52,6 +52,12 @@ def prompt(length):
     return _clients.random_ids(next(_seeds), length, 40_000)
 
 
+def endless(length):
+    """A prompt that ends in a repetition, so that its answer does not end early."""
+    ids = prompt(length - 12)
+    return ids + ids[-2:] * 6
+
+
 @contextmanager
 def a_room(*flags, net=None, stages=STAGES, entries=("e1", "e2")):
     model = None if KIND == "torch" else smollm2_gguf(KIND)
@@ -154,7 +160,7 @@ def cost(recorder):
             rates, firsts = [], []
             for number in range(4 * ROUNDS):
                 bodies = [
-                    {"tokens": prompt(length), "max_tokens": 64, "route": ROUTE, "drafts": False}
+                    {"tokens": endless(length), "max_tokens": 64, "route": ROUTE, "drafts": False}
                     for _ in range(clients)
                 ]
                 order = -1 if number % 2 else 1
