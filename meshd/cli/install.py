@@ -1,11 +1,14 @@
-"""``meshd install``: add an engine to this installation."""
+"""``meshd install | uninstall``: add an engine to this installation, or remove all of it."""
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from meshd.autostart.choice import choose
 from meshd.cli import background
 from meshd.cli.common import StateDir, state_dir
 from meshd.cli.restart import restart
@@ -34,3 +37,27 @@ def install(
         with node.client() as client:
             restart(client)
     typer.echo(f"{choice} is installed")
+
+
+def uninstall(state: StateDir = None) -> None:
+    """Stop this device's node and remove meshd. Models and keys stay in the state folder."""
+    from meshd.install.bootstrap import InstallFailed
+    from meshd.install.removal import own_environment, remove
+
+    folder = state_dir(state)
+    try:
+        place = own_environment()
+        _refuse_a_service(state)
+        background.stop(folder)
+        removed = remove(place)
+    except InstallFailed as error:
+        raise LocalError(str(error)) from None
+    typer.echo(f"removed {', '.join(map(str, removed))}")
+    if folder.exists():
+        typer.echo(f"models and keys stay; to delete them too: rm -r {shlex.quote(str(folder))}")
+
+
+def _refuse_a_service(state: Path | None) -> None:
+    for flag in (" --user", ""):
+        if choose(per_user=bool(flag), state=state).file.exists():
+            raise LocalError(f"meshd starts at boot here: run `meshd service uninstall{flag}` first")

@@ -1,0 +1,46 @@
+"""`meshd uninstall` deletes only what the installer made. `.ci/install` runs it on a real installation."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from meshd.cli import install
+from meshd.errors import LocalError
+from meshd.install.bootstrap import environment
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete a running program")
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    for variable, value in {"XDG_DATA_HOME": tmp_path, "XDG_BIN_HOME": tmp_path / "bin", "PATH": ""}.items():
+        monkeypatch.setenv(variable, str(value))
+    for folder in (environment() / "bin", tmp_path / "bin", tmp_path / "state"):
+        folder.mkdir(parents=True)
+    (environment() / "bin/meshd").touch()
+    (tmp_path / "bin/meshd").symlink_to(environment() / "bin/meshd")
+    (tmp_path / "bin/mass-equip").symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "prefix", str(environment()))
+    monkeypatch.setattr(install, "choose", lambda **_: SimpleNamespace(file=tmp_path / "service"))
+    return tmp_path
+
+
+def test_it_leaves_the_state_and_the_commands_of_others(home, capsys):
+    install.uninstall(home / "state")
+    assert {str(path.relative_to(home)) for path in home.rglob("*")} == {"bin", "bin/mass-equip", "state"}
+    assert f"rm -r {home / 'state'}" in capsys.readouterr().out
+
+
+def test_an_environment_of_another_tool_stays(home, monkeypatch):
+    monkeypatch.setattr(sys, "prefix", str(home / "bin"))
+    with pytest.raises(LocalError, match="pipx uninstall meshd"):
+        install.uninstall(home / "state")
+    assert (home / "bin/meshd").exists()
+
+
+def test_a_boot_service_must_go_first(home):
+    (home / "service").touch()
+    with pytest.raises(LocalError, match="meshd service uninstall"):
+        install.uninstall(home / "state")
+    assert (home / "bin/meshd").exists()
