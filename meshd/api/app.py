@@ -201,7 +201,7 @@ class App:
         except NotServed as error:
             if (name := await self._downloaded(error.model)) is None:
                 raise
-            text = f"the model {error.model!r} is downloaded but not served; `meshd run {name}` on this node serves it"
+            text = f"no running node serves the model {error.model!r}; `meshd run {name}` on this node serves it"
             raise ModelNotFound(text, param="model") from None
 
     async def _downloaded(self, model: str) -> str | None:

@@ -113,7 +113,8 @@ def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *,
         if said in ("/new", "/clear"):
             messages = list(start)
         elif _COMMAND.fullmatch(said):
-            typer.echo(_HELP, err=True)
+            command = said.split()[0]
+            typer.echo(_HELP if command in ("/help", "/?") else f"{command} does nothing here. {_HELP}", err=True)
         elif said:
             try:
                 reply(room, messages, said, body, show_route=show_route, inline=sys.stdin.isatty())
@@ -186,7 +187,7 @@ def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | N
     except MeshdError:
         sys.stdout.write("\n" if begun else "")  # start the error on a new line
         raise
-    sys.stdout.write("\n")
+    typer.echo()  # it flushes, so the line is whole before anything on stderr
     return final
 
 

@@ -39,7 +39,7 @@ from meshd.errors import MeshdError, StateError, UsageError
 from meshd.identity import mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
-from meshd.vocabulary import Endpoint, is_model_name
+from meshd.vocabulary import MB, Endpoint, is_model_name
 
 Url = Annotated[
     list[str] | None,
@@ -269,7 +269,7 @@ def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
         yield lines(lambda line: typer.echo(line, err=True), of_bytes=of_bytes)
         return
     figures = (
-        (DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+        (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
         if of_bytes
         else (TaskProgressColumn(), TimeElapsedColumn())
     )
@@ -304,7 +304,7 @@ def lines(
         if was_done or (not done and now - written_at < LINE_EVERY_S):
             return
         shown[stage] = now, done
-        size = f" of {total_bytes / 1e6:.1f} MB" if of_bytes else ""
+        size = f" of {total_bytes / MB:.0f} MB" if of_bytes else ""
         label = _LABELS.get(stage, stage)
         write(f"{label} {100 * done_bytes // total_bytes} %{size}" if total_bytes else label)
 

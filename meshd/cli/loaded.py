@@ -13,7 +13,7 @@ from rich.console import RenderableType
 from meshd.cli import background
 from meshd.cli.choices import size_text
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, api_key, plain_table, show, state_dir, urls_of
-from meshd.cli.loading import Document, models_of, own_model, present, room_models
+from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of
 from meshd.cli.models import document_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.finding import span
@@ -121,7 +121,7 @@ def _ps_table(rows: Sequence[Document]) -> RenderableType:
         {
             "model": row["model"],
             "dtype": row["dtype"],
-            "here": f"failed: {row['reason']}" if row["state"] == "failed" else row["state"],
+            "here": f"failed: {row['reason']}" if row["state"] == "failed" else state_of(row),
             "layers": row["layers"] and span(row["layers"]),
             "device": row["device"],
             "nodes": str(len(row["nodes"])),
@@ -148,12 +148,17 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
             "name": row["name"],
             "digest": (row["digest"] or "")[:8],
             "weights": row.get("quantization") or row["dtype"],
-            "on disk": row["path"] and size_text(row["bytes"] / MB),
+            "on disk": row["path"] and _on_disk(row),
             "room": row["room"],
         }
         for row in rows
     ]
     return _models_table(cells, "name") if cells else "no models yet: `meshd run` offers some"
+
+
+def _on_disk(row: Document) -> str:
+    size, held = size_text(row["bytes"] / MB), row["layers_on_disk"]
+    return size if held == row["num_layers"] else f"{size} ({held} of {row['num_layers']} layers)"
 
 
 def _models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:
@@ -162,7 +167,9 @@ def _models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> Renderabl
     shorts = {name: short_name(name, names) for name in names}
     if not any(shorts.values()):
         return plain_table(cells)
-    return plain_table([{heading: row[heading], "short name": shorts[row[heading]], **row} for row in cells])
+    return plain_table(
+        [{heading: row[heading], "short name": shorts[row[heading]] or row[heading], **row} for row in cells]
+    )
 
 
 def stop(

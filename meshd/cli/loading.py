@@ -43,6 +43,12 @@ def own_model(status: Document, name: str) -> Document | None:
     return models.get(find_model(name, models) or "")
 
 
+def state_of(model: Document) -> str | None:
+    """A model's state on a node. An observer that still awaits its layers is starting, as in `node.status.settled`."""
+    awaits = model["state"] == "observer" and (model.get("reason") or "").endswith("yet")
+    return "starting" if awaits else model["state"]
+
+
 @dataclass(frozen=True, slots=True)
 class Waiting:
     """What a model waits for. ``percent`` is None if unknown. If nothing changes for ``patience_s``, ``error`` applies."""

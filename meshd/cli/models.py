@@ -204,10 +204,19 @@ def document_of(model: StoredModel) -> dict[str, object]:
         "num_layers": model.spec.num_layers,
         "boundaries": model.spec.boundaries(model.stride),
         "bytes": model.disk_bytes,
+        "layers_on_disk": _layers_on_disk(model),
         "qspec": model.qspec.exists(),
         "revision": model.manifest.revision or None,
         "path": str(model.path),
     }
+
+
+def _layers_on_disk(model: StoredModel) -> int:
+    """A node fetches only the layers that it serves. A damaged folder has none."""
+    try:
+        return sum(map(len, model.open().held()))
+    except MeshdError:
+        return 0
 
 
 # --- meshd qspec ------------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from meshd.cli.common import (
     typed,
 )
 from meshd.cli.loaded import foreign_urls, hive_of, order, reach
-from meshd.cli.loading import Document, models_of, own_model, present, room_models, waiting_for
+from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of, waiting_for
 from meshd.client import Client, NoEntry
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import DoesNotFit, LocalError, MeshdError, UsageError
@@ -159,7 +159,7 @@ def _offer(launch: Launch, *, as_json: bool) -> str | None:
         {
             "": str(i),
             "model": each.name,
-            "size": size_text(each.size_mb) if each.size_mb else None,
+            "weights": size_text(each.size_mb) if each.size_mb else None,
             "fits": each.fits,
             "note": each.note,
         }
@@ -308,7 +308,7 @@ def _load(room: Client, wanted: str) -> str:
     if own is None or own["state"] == "failed":
         order(room, "load", model=wanted)
     if own is None and others:
-        _note(f"this node serves {', '.join(others)}; {name} is added, and no model leaves the room")
+        _note(f"this node serves {', '.join(others)}; {name} is added, and nothing is unloaded")
     model, idle = _wait(room, name)
     busy = [other for other, its in offered.items() if other != model["model"] and its["state"] != "idle"]
     if idle and busy and own is None and name not in offered:
@@ -321,8 +321,8 @@ def _load(room: Client, wanted: str) -> str:
         waking = threading.Thread(target=_wake, args=(room, model["model"]), daemon=True)
         waking.start()
         _wait(room, name, waking.is_alive)
-    elif model["state"] == "observer" and model.get("reason", "").endswith("yet"):  # as in `node.status.settled`
-        _note("other nodes answer; this one is still starting")
+    elif state_of(model) == "starting":
+        _note("other nodes answer; this one joins them once it has loaded its layers")
     elif model["state"] in ("observer", "failed") and model.get("reason"):
         _note(f"other nodes answer; this one: {model['reason']}")
     for warning in room.get("/status")["warnings"]:

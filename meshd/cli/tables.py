@@ -189,5 +189,5 @@ def _fact(key: str, value: Any) -> str:
     if key == "layers":
         return _layers(value)
     if isinstance(value, Mapping):
-        return " ".join(f"{name}={item}" for name, item in value.items())
-    return "\n".join(map(str, value)) if isinstance(value, list) else str(value)
+        return " ".join(f"{name}={shown}" for name, item in value.items() if (shown := _fact(name, item)))
+    return "\n".join(_fact(key, item) for item in value) if isinstance(value, list) else str(value)

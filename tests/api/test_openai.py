@@ -365,4 +365,4 @@ def test_a_downloaded_model_that_is_not_served_names_the_command() -> None:
         assert "is not served here" in http.get("/v1/models/other").text
     for answer in answers:
         assert answer.status_code == 404
-        assert f"downloaded but not served; `meshd run {name}`" in answer.text, answer.url
+        assert f"no running node serves the model 'smollm2-360m'; `meshd run {name}`" in answer.text, answer.url

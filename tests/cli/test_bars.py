@@ -32,9 +32,9 @@ def test_a_pipe_gets_a_line_now_and_then() -> None:
     progress("qspec", 0, 0)
     for layer in range(1, 31):
         now += 1.0
-        progress("qspec", layer * 10**6, 30 * 10**6)
-    progress("qspec", 30 * 10**6, 30 * 10**6)
+        progress("qspec", layer << 20, 30 << 20)
+    progress("qspec", 30 << 20, 30 << 20)
     assert written == [
         "trial run",
-        *(f"trial run {100 * layer // 30} % of 30.0 MB" for layer in (5, 10, 15, 20, 25, 30)),
+        *(f"trial run {100 * layer // 30} % of 30 MB" for layer in (5, 10, 15, 20, 25, 30)),
     ]

@@ -128,5 +128,7 @@ def test_only_a_live_peers_own_address_gets_the_key():
 def test_ollamas_commands_with_arguments_are_no_questions(monkeypatch, capsys):
     rig = Rig(FakeChain(tuple(b"yes")))
     assert talk("/set parameter temperature 0\n/show info\n/tmp is full\n", rig, monkeypatch, person=True) == 0
-    assert capsys.readouterr().err.count("/quit ends") == 2
+    told = capsys.readouterr().err
+    assert told.count("/quit ends") == 2
+    assert "/set does nothing here" in told
     assert [bytes(request.prompt) for request in rig.chain.requests] == [b"user: /tmp is full\nassistant: "]

@@ -10,6 +10,9 @@ import pytest
 
 from meshd.cli import ask, background, run
 from meshd.identity.state_folder import holder_of
+from meshd.models.pull import pull
+from meshd.models.store import ModelStore
+from tests.models.checkpoints import write_model
 
 pytestmark = pytest.mark.daemon
 
@@ -44,6 +47,17 @@ def test_a_state_folder_given_as_a_flag_wins_over_the_url_variable(meshd, monkey
 
 def test_ls_is_list(meshd):
     assert meshd("ls", "--state-dir", "two") == meshd("list", "--state-dir", "two")
+
+
+def test_list_shows_that_a_model_lacks_layers(meshd, tmp_path):
+    for name in ("whole", "part"):
+        write_model(tmp_path / name, files=4)
+    (tmp_path / "part/model-00003-of-00004.safetensors").unlink()
+    for name in ("whole", "part"):
+        pull(str(tmp_path / name), ModelStore.under(tmp_path / "two"), record=lambda _folder: None)
+    rows = {line.split()[0]: line for line in meshd("list", "--state-dir", "two").out.splitlines()}
+    assert "(2 of 4 layers)" in rows["part"]
+    assert "layers" not in rows["whole"]
 
 
 def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):

@@ -34,6 +34,8 @@ def test_a_status_is_a_row_a_fact_and_says_nothing_of_what_is_not_there() -> Non
         ["queue_depth", "0"],
     ]
     assert lines({"layers": None}) == []
+    models = [{"model": "a", "layers": [0, 4], "pull": None}, {"model": "b", "reason": ""}]
+    assert lines({"models": models}) == [["models", "model=a", "layers=0..4"], ["model=b"]]
 
 
 def test_a_room_without_a_model_is_told_once() -> None:
