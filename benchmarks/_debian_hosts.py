@@ -44,8 +44,11 @@ def _root(release: str) -> Path:
     if not place.exists():
         part = place.with_suffix(".part")
         shutil.rmtree(part, ignore_errors=True)
-        packages = "--include=python3,openssh-server,cron,procps"
+        packages = "--include=python3,openssh-server,procps"
         subprocess.run(["debootstrap", "--variant=minbase", packages, release, part], check=True, stdout=sys.stderr)
+        # debootstrap cannot order the dependencies of Debian 13's cron.
+        cron = ["apt-get", "install", "-y", "--no-install-recommends", "cron", "systemd-standalone-sysusers"]
+        subprocess.run(["chroot", part, *cron], check=True, stdout=sys.stderr)
         part.rename(place)
     return place
 
