@@ -33,7 +33,9 @@ WHOLE = LayerRange(0, 6)
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
-    """Neither a busy machine nor the size of a tiny model makes the leader give its partner up."""
+    """Neither a busy machine nor the size of a tiny model makes one side give the other up."""
+    for name in ("ACCEPT_S", "_HELLO_S"):
+        monkeypatch.setattr(partner, name, 1e3)
     for name in ("SLOWEST_MS", "_CONNECT_S", "_GRACE_S"):
         monkeypatch.setattr(leader, name, 1e4 if name == "SLOWEST_MS" else 30.0)
     monkeypatch.setattr(balance, "CREDITS", (1e9, 1e9))
@@ -200,14 +202,20 @@ def test_strangers_at_the_port_do_not_keep_the_leader_out(model):
         answers_right(ours, model)
 
 
-def test_a_slow_link_and_too_many_leaders_are_refused(model, monkeypatch):
+def test_a_slow_link_is_refused(model, monkeypatch):
     monkeypatch.setattr(leader, "SLOWEST_MS", 0.0)
-    monkeypatch.setattr(partner, "ACCEPT_S", 3.0)
+    with stages(model) as (ours, other), pytest.raises(EngineFailed, match="a round trip takes"):
+        pair(ours, other)
+
+
+def test_too_many_leaders_are_refused(model):
     with stages(model) as (ours, other):
-        with pytest.raises(EngineFailed, match="a round trip takes"):
-            pair(ours, other)
+        ports = [lend(other) for _ in range(partner.MAX_LEADERS)]
         with pytest.raises(Busy):
-            [lend(other) for _ in range(partner.MAX_LEADERS + 1)]
+            lend(other)
+        for port in ports:  # the places that were given still serve
+            pair(ours, other, port)
+        answers_right(ours, model)
 
 
 def test_any_order_is_computed_or_refused(model):
