@@ -196,8 +196,8 @@ class Daemon:
         self.invites.table.rekey(self.network.ring)
 
     def _reload(self) -> Config:
-        """Read the settings for the next run, which keeps the models of this one. Raises LocalError."""
-        self.next_config = self.hosts.carried_into(load(self._argv))
+        """Read the settings for the next run. Raises LocalError."""
+        self.next_config = load(self._argv)
         return self.next_config
 
     async def run(self, notifier: Notifier) -> None:

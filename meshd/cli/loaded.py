@@ -182,7 +182,10 @@ def stop(
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
     if model is None and not foreign:
+        from meshd.node import kept_models
+
         typer.echo("stopped this device's node" if background.stop(folder) else _NO_NODE)
+        kept_models.write(folder, ())
         return
     room = reach(foreign, folder)
     if room is None:

@@ -231,7 +231,7 @@ class Launch:
             if not running and self._room is not None:
                 background.stop(self._folder)
             raise
-        room = self._room or self._start(*(() if settings.model else ("--model", wanted)))
+        room = self._room or self._start()
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
             _note(f"its log: {self._folder / background.LOG_FILE}")
@@ -244,8 +244,8 @@ class Launch:
                 raise
             raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
 
-    def _start(self, *flags: str) -> Client:
-        self._room = self._stack.enter_context(background.start(self._folder, [*self._flags, *flags]).client())
+    def _start(self) -> Client:
+        self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
         return self._room
 
     def _peers(self) -> Document:
@@ -257,7 +257,10 @@ class Launch:
             time.sleep(_POLL_S)
 
     def _default(self) -> str:
-        name = next(iter([*room_models(self._peers()), *self._settings.models]), None) or _first(self.choices())
+        from meshd.node import kept_models
+
+        known = [*room_models(self._peers()), *self._settings.models, *kept_models.read(self._settings)]
+        name = known[0] if known else _first(self.choices())
         _note(f"asking {name}")
         return name
 

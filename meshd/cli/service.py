@@ -41,7 +41,7 @@ def install(user: User = False, state: StateDir = None) -> None:
         typer.echo(f"its settings are in {settings}; after a change run this again")
     else:
         typer.echo(
-            f'it has no settings. On the first device of a room write model = "NAME" into {settings} and run this again'
+            f"it has no settings ({settings}). On the first device of a room, `meshd run MODEL` gives it a model"
         )
 
 
@@ -86,6 +86,4 @@ def describe(service: Service) -> dict[str, Any]:
 def _check_free(service: Service) -> None:
     """Refuse if a manually started daemon would block the service from starting."""
     if not service.file.exists() and (pid := holder_of(service.state)):
-        raise LocalError(
-            f"meshd runs here already (process {pid}): stop it, with Ctrl-C in its terminal, then run this again"
-        )
+        raise LocalError(f"meshd runs here already (process {pid}): end it with `meshd stop`, then run this again")

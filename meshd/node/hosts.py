@@ -15,12 +15,13 @@ import trio
 from meshd.api.message import leaf_error
 from meshd.config import Config, model_name
 from meshd.directory import Directory, Roster, Verdict
-from meshd.errors import BadFrame, CallerError, Conflict, MeshdError, ModelNotFound, UsageError
+from meshd.errors import BadFrame, CallerError, Conflict, MeshdError, ModelNotFound, StateError, UsageError
 from meshd.eventlog import EventLog
 from meshd.links.interface import Message, Stream
 from meshd.links.scoped import scope_untrusted
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
+from meshd.node import kept_models
 from meshd.node.host import ModelHost
 from meshd.node.placement import on_processor
 from meshd.node.serving import RETRY_S
@@ -47,7 +48,11 @@ class ModelHosts:
         self._processor = on_processor(config)  # measured once, before any model takes memory
         self.changed: Signal[[]] = Signal()
         self._all: list[ModelHost] = []
-        for name in config.models or (None,):
+        self._kept = kept_models.read(config)
+        self._told = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
+        self._unsaved = trio.Event()
+        self.changed.subscribe(lambda: self._unsaved.set())  # noqa: PLW0108 - the event is replaced
+        for name in (*config.models, *self._kept) or (None,):
             self._add(replace(config, model=name, layers=None if self._all else config.layers))
         roster.verdict = self._refusal
         roster.changed.subscribe(self._on_directory)
@@ -60,12 +65,6 @@ class ModelHosts:
     def first(self) -> ModelHost:
         return next((host for host in self._all if host.digest), self._all[0])
 
-    def carried_into(self, config: Config) -> Config:
-        """``config`` with the ``--model`` and ``--layers`` with which a node would serve the same."""
-        kept = [host for host in self._all if host.name and not (host.serving.refusal or host.closing)]
-        names = [host.config.model or host.name for host in kept if host.config.model or len(kept) > 1]
-        return replace(config, model=",".join(names) or None, layers=kept[0].config.layers if kept else config.layers)
-
     @property
     def shared(self) -> bool:
         """Whether residency assigns this node's layers, instead of one model's election."""
@@ -76,9 +75,10 @@ class ModelHosts:
         return tuple(offer for host in self._all for offer in host.offers(alone=len(self._all) == 1))
 
     def start(self) -> None:
-        """Serve the configured models. An error of theirs ends the daemon."""
+        """Serve the configured and the kept models. An error of a configured one ends the daemon."""
         for host in self._all:
-            self._start(host, fatal=True)
+            self._start(host, fatal=host.config.model not in self._kept)
+        self._nursery.start_soon(self._keep_saving)
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a model's stream. If it names none, it is for the peer's only model, else for this node's first."""
@@ -116,6 +116,7 @@ class ModelHosts:
         pinned = not self._all and self._config.models[:1] in ((), (name,))
         host = self._add(replace(self._config, model=name, layers=self._config.layers if pinned else None))
         self._start(host)
+        self._told = True
         self.changed.emit()
         return host.name
 
@@ -130,6 +131,27 @@ class ModelHosts:
             await self._remove(host)
         self._log.emit("unload", text=f"{host.name}: told to", model=host.name, why="told")
         return host.name
+
+    async def _keep_saving(self) -> None:
+        try:
+            while True:
+                await self._unsaved.wait()
+                self._unsaved = trio.Event()
+                await self._save()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._save()
+
+    async def _save(self) -> None:
+        """Keep the models that no setting names."""
+        served = [host.config.model or host.name for host in self._all if not (host.serving.refusal or host.closing)]
+        names = [name for name in served if name and name not in self._config.models]
+        if self._told and names != self._kept:
+            self._kept = names
+            try:
+                await trio.to_thread.run_sync(kept_models.write, self._config.state, names)
+            except StateError as error:
+                self._log.emit("store", level="warning", text=f"a restart will forget the models: {error.message}")
 
     def _find(self, name: str) -> ModelHost | None:
         known = {text: host for host in self._all for text in (host.config.model, host.name) if text}

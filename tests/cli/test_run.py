@@ -102,6 +102,22 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert "no node runs" in meshd("stop").out
 
 
+def test_models_outlive_the_node_until_meshd_stop(meshd):
+    def served():
+        return [row["model"] for row in meshd("ps", "--json")]
+
+    first = meshd("run", "hash:4", "why not?").out
+    meshd("run", "hash:2")
+    background.stop(Path("one"))  # as at a shutdown
+    with Path("one/kept-models").open("ab") as file:
+        file.write(b"removed/meanwhile\nhash:2\nhash:x\n\xff\x00\n")
+    assert meshd("run", "why not?").out == first
+    assert served() == ["hash:4", "hash:2"]
+    meshd("stop")
+    meshd("run", "hash:3")
+    assert served() == ["hash:3"]
+
+
 def test_a_node_that_cannot_start_gives_its_reason(meshd, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         monkeypatch.setenv("MESHD_HTTP", f":{taken.getsockname()[1]}")

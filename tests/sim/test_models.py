@@ -12,6 +12,7 @@ from meshd.cli.common import lines
 from meshd.errors import CallerError, Conflict, LocalError, ModelNotFound, ModelRefused
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
+from meshd.node import kept_models
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE
@@ -268,22 +269,27 @@ async def test_a_node_without_a_named_model_keeps_the_copy_that_prevails_against
 
 
 @story
-async def test_a_restart_inherits_neither_a_failed_model_nor_the_range_of_an_unloaded_one(script):
-    def carried():
-        config = n1.daemon.hosts.carried_into(n1.daemon.config)
-        return config.models, config.layers
+async def test_a_power_cut_keeps_loaded_models_but_neither_failed_nor_unloaded_ones(script):
+    async def after_a_power_cut():
+        await trio.sleep(5.0)
+        await n1.kill(power=True)
+        script._start(n1)
+        await trio.sleep(10.0)
+        return [(model["model"], model["layers"]) for model in (await call(n1, "/status"))["models"]]
 
-    n1 = script.add(400, "--layers", "0..12", models=(A,))
+    n1 = script.add(600, "--layers", "0..12", models=(A,))
     await script.until(lambda: n1.layers)
-    await administer(n1, "load", model=flag(B))
-    assert carried() == ((flag(A), flag(B)), n1.layers)
-    await administer(n1, "unload", model="hash:12")
-    assert carried() == ((flag(B),), None)
-    await administer(n1, "unload", model="hash:11")
+    for layers in (B, C):
+        await administer(n1, "load", model=flag(layers))
+    assert await after_a_power_cut() == [("hash:12", [0, 12]), ("hash:11", [0, 11]), ("hash:10", [0, 10])]
+    await script.answered(n1, B)
+    for name in ("hash:12", "hash:11"):
+        await administer(n1, "unload", model=name)
     with mock.patch("meshd.node.model.fetch", side_effect=ModelRefused("no source has it")):
         await administer(n1, "load", model="org/none")
         await trio.sleep(5.0)
-    assert carried()[0] == ()
+    assert (n1.daemon.config.state / kept_models.FILE).read_text().split() == [flag(C)]
+    assert await after_a_power_cut() == [("hash:12", [0, 12]), ("hash:10", [0, 10])]  # the first is a setting
 
 
 @story
