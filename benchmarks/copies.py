@@ -158,7 +158,7 @@ def cost(recorder):
     with a_room() as on, a_room("--no-copies") as off:
         for clients, length in ((1, 256), (8, 32)):
             rates, firsts = [], []
-            for number in range(4 * ROUNDS):
+            for number in range(10 * ROUNDS):  # one pair of answers differs by more than the cost
                 bodies = [
                     {"tokens": endless(length), "max_tokens": 64, "route": ROUTE, "drafts": False}
                     for _ in range(clients)
@@ -170,9 +170,9 @@ def cost(recorder):
                 if _clients.rate(theirs):
                     rates.append(_clients.rate(ours) / _clients.rate(theirs))
                 firsts.append(sum(one.first_ms for one in theirs) / sum(one.first_ms for one in ours))
-            recorder.row(
-                kind=KIND, clients=clients, rate=statistics.median(rates), first_token=statistics.median(firsts)
-            )
+            for name, ratios in (("rate", rates), ("first_token", firsts)):
+                low, median, high = statistics.quantiles(ratios)
+                recorder.row(kind=KIND, clients=clients, **{name: median}, lower_quartile=low, upper_quartile=high)
 
 
 def turn(recorder):
