@@ -24,7 +24,8 @@ def read(config: Config) -> list[str]:
         lines = (config.state / FILE).read_text(encoding="utf-8", errors="replace").split()
     except OSError:
         return []
-    names, store = [], ModelStore.under(config.state)
+    names: list[str] = []
+    store = ModelStore.under(config.state)
     for line in lines:
         with contextlib.suppress(ValueError, MeshdError):
             name = model_name(line)
