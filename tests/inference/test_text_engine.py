@@ -175,7 +175,6 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     byte_level(tmp_path, template=SOMETIMES)
-    monkeypatch.setattr(client, "TEMPLATE_S", 0.5)
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:
@@ -187,8 +186,10 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(other)
                 nursery.start_soon(other)
-                with pytest.raises(CallerError, match="did not finish"):
-                    await text.chat(user("slow"))
+                with monkeypatch.context() as impatient:
+                    impatient.setattr(client, "TEMPLATE_S", 0.5)
+                    with pytest.raises(CallerError, match="did not finish"):
+                        await text.chat(user("slow"))
             assert answers[0] == answers[1] == await text.chat(user("fine"))
 
     within(scenario)
