@@ -66,7 +66,8 @@ class WorkerCopies:
             case StorePiece.KIND:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
-                self._stage.expect(piece.layers, have)
+                if self._sessions.get(piece.session, piece.layers) is None:  # else it was taken over meanwhile
+                    self._stage.expect(piece.layers, have)
                 return Positions(have).message()
             case Restore.KIND:
                 return Positions(self._restore(Restore.read_untrusted(message), now)).message()
