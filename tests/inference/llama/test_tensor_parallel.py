@@ -68,6 +68,7 @@ def lend(stage):
 
 def pair(ours, other, port=None):
     ours.pair(Borrow(HOST, port or lend(other), KEY, other.layers).message())
+    until(ours._products._leader._caught_up, "the first ping is answered")  # until then the leader computes alone
 
 
 def state_of(stage):
