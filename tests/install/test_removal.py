@@ -1,4 +1,4 @@
-"""`meshd uninstall` deletes only what the installer made."""
+"""`meshd uninstall` deletes only what the installer made. `.ci/install` runs it on a real installation."""
 
 import sys
 from types import SimpleNamespace
