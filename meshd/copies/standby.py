@@ -37,27 +37,37 @@ class Standby:
         """Store the pieces of one stream until it ends. A piece that the end of the stream tears is dropped."""
         if len(self._buffers) >= MAX_STREAMS:
             raise Busy(f"{MAX_STREAMS} copies are being written here")
-        buffer = self._buffers[stream] = bytearray()
+        self._buffers[stream] = bytearray()
         try:
             async with self.writing(engine, peer, arith, offer) as holding:
-                have = holding.parts[offer.layers]
-                while True:
-                    with trio.fail_after(SILENT_S):
-                        await stream.send(Ack(have).message())
-                        message = await stream.receive()
-                    if message is None or self.catalog.get(offer.session) is not holding:
-                        return
-                    fragment = Fragment.read_untrusted(message)
-                    buffer += fragment.data
-                    if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
-                        raise Busy("too many pieces of copies are under way")
-                    if fragment.tokens is not None:
-                        have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
-                        buffer.clear()
-                        holding.parts[offer.layers] = have
-                        holding.transcript.extend(fragment.tokens)
+                have: int | None = holding.parts[offer.layers]
+                while have is not None:
+                    have = await self._take_fragment(engine, offer, holding, stream, have)
         finally:
             del self._buffers[stream]
+
+    async def _take_fragment(
+        self, engine: Engine, offer: CopyOffer, holding: Holding, stream: Stream, have: int
+    ) -> int | None:
+        """Acknowledge ``have`` and take the next fragment. Return the positions stored by then, or None at the end.
+
+        The fragment is freed on return. Streams are idle most of their life, and there may be hundreds.
+        """
+        with trio.fail_after(SILENT_S):
+            await stream.send(Ack(have).message())
+            message = await stream.receive()
+        if message is None or self.catalog.get(offer.session) is not holding:
+            return None
+        fragment, buffer = Fragment.read_untrusted(message), self._buffers[stream]
+        buffer += fragment.data
+        if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
+            raise Busy("too many pieces of copies are under way")
+        if fragment.tokens is not None:
+            have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
+            buffer.clear()
+            holding.parts[offer.layers] = have
+            holding.transcript.extend(fragment.tokens)
+        return have
 
     async def store(self, engine: Engine, piece: StorePiece) -> int:
         """`Engine.store`, counted."""

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 from dataclasses import replace
 from random import Random
 
@@ -13,6 +14,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
 from meshd.copies.catalog import Holding
+from meshd.copies.messages import Fragment
 from meshd.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine, reference
 from meshd.vocabulary import LayerRange
@@ -135,6 +137,17 @@ async def test_a_copy_gives_way_to_a_session():
         assert standby.engine._sessions.copies.used_bytes > 0
         assert await struck(room, over(1, 3, tenant="other"), {}) == ()
         assert standby.engine._sessions.copies.used_bytes == 0
+
+
+@virtual
+async def test_a_standby_keeps_no_fragment_while_its_stream_is_idle():
+    async with room_of(FRONT, BACK, BACK) as room:
+        await room.ask(ENTRY, over(1, 2))
+        await trio.sleep(0.1)
+        (holding,) = room.nodes[3].copies._standby.catalog.values()
+        assert (holding.writers, holding.have(BACK) > len(PROMPT)) == (1, True)
+        gc.collect()
+        assert not [each for each in gc.get_objects() if type(each) is Fragment]
 
 
 @virtual
