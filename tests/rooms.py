@@ -96,6 +96,13 @@ def whole(room: LocalRoom, replicas: int) -> None:
     room.wait(replicas=replicas, timeout_s=PATIENCE_S)
 
 
+def serving(room: LocalRoom, at: str, *stages: tuple[int, int, int]) -> None:
+    """Wait until ``at`` sees exactly these (start, end, replicas). `LocalRoom.wait` counts only the thinnest stage."""
+    room.wait(timeout_s=PATIENCE_S)
+    with room.client(at) as client:
+        until(lambda: tuple(map(tuple, client.get("/mesh/hive")["stages"])) == stages, f"{at} sees {stages}")
+
+
 def four_halves(room: LocalRoom) -> None:
     """Two replicas of each half, and an entry without layers."""
     for i, layers in enumerate(HALVES * 2):

@@ -13,7 +13,7 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom, free_ports
 from meshd.client import Client
-from tests.rooms import PATIENCE_S, until
+from tests.rooms import serving, until
 
 pytestmark = pytest.mark.daemon
 
@@ -26,7 +26,7 @@ def three() -> Iterator[LocalRoom]:
     with LocalRoom(f"hash:{LAYERS},layer_mb=1", common=FLAGS) as room:
         for name, layers in (("n1", "0..2"), ("n2", "2..4"), ("n3", "2..4")):
             room.add(name, "--layers", layers)
-        room.wait(nodes=3, timeout_s=PATIENCE_S)
+        serving(room, "n1", (0, 2, 1), (2, 4, 2))
         yield room
 
 

@@ -27,7 +27,7 @@ def uneven() -> Iterator[LocalRoom]:
         room.add("n1", "--layers", "0..15", "--route-explore-share", "0", *flags)
         room.add("n2", "--layers", "15..30", *flags, "--model", "hash:30,step_ms=8000,layer_mb=1")
         room.add("n3", "--layers", "15..30", *flags)
-        room.wait(at=["n1"], nodes=3, timeout_s=rooms.PATIENCE_S)
+        rooms.serving(room, "n1", (0, 15, 1), (15, 30, 2))
         yield room
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from tests.rooms import PATIENCE_S, PROMPT, meshd
+from tests.rooms import PROMPT, meshd, serving
 
 pytestmark = pytest.mark.daemon
 
@@ -51,7 +51,7 @@ def test_m16_a_room_of_clocks_that_disagree(tmp_path: Path, monkeypatch: pytest.
             monkeypatch.setenv("PYTHONPATH", str(clocks[name]))
             room.add(name, "--layers", layers)
         monkeypatch.delenv("PYTHONPATH")
-        room.wait(nodes=3, timeout_s=PATIENCE_S)
+        serving(room, "n1", (0, 2, 1), (2, 4, 2))
         with room.client("n1") as client:
             first = client.ask(PROMPT, max_tokens=16)
             step(clocks["n1"], DAY_S + 3600)
