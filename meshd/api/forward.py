@@ -131,7 +131,8 @@ class RequestForwarder:
                 unsupported = response
             except (PeerError, NotReady, Busy) as error:
                 if way_out.answered:  # the client already has tokens, so it must resume by itself
-                    raise NotReady(f"the entry that answered in this node's place is gone: {error.message}") from error
+                    name = self._directory().label(entry)
+                    raise NotReady(f"{name}, which answered in this node's place, is gone: {error.message}") from error
                 last = error
                 busy = error if isinstance(error, Busy) else busy
                 if isinstance(error, LinkLost) and entry not in again:
