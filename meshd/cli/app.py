@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from importlib.metadata import version
 from typing import Annotated, Final
 
@@ -125,8 +125,8 @@ def _as_flags(argv: Sequence[str]) -> list[str]:
     return [re.sub(r"^-(?=[a-z][a-z_-]+(=|$))", "--", word) for word in words[:end]] + words[end:]
 
 
-def _cure(message: str, *, takes_words: bool) -> str:
-    """Return a hint for an unknown command or extra argument. ``takes_words``: the command has positional arguments."""
+def _cure(message: str, takes: Collection[str]) -> str:
+    """Return a hint for an unknown command or extra argument. ``takes``: the command's flags and positional arguments."""
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
@@ -135,11 +135,9 @@ def _cure(message: str, *, takes_words: bool) -> str:
         return ""
     if re.search(r"://|^\S+:\d+$", found[1]):
         return ": an address is given as --url ADDRESS"
-    return (
-        ": put text with spaces into quotes"
-        if takes_words
-        else ": it takes flags only; a node is given as --url ADDRESS"
-    )
+    if all(name.startswith("-") for name in takes):
+        return ": it takes flags only; a node is given as --url ADDRESS"
+    return ": put text with spaces into quotes" + (", and give a model as --model NAME" if "--model" in takes else "")
 
 
 def run_app(argv: list[str]) -> int:
@@ -160,8 +158,7 @@ def run_app(argv: list[str]) -> int:
             return 2
         context = getattr(wrong, "ctx", None)
         command = context.command_path if context else "meshd"
-        takes_words = any(param.param_type_name == "argument" for param in context.command.params) if context else False
-        cure = _cure(message, takes_words=takes_words)
+        cure = _cure(message, [name for param in context.command.params for name in param.opts] if context else [])
         message, _, near = message.rstrip(".").partition(". Did you mean ")
         if near and not cure:
             raise UsageError(f"{message}; did you mean {near}") from None
