@@ -18,9 +18,9 @@ from meshd.cli.models import document_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
-from meshd.errors import LocalError, ModelNotFound, NotReady, UsageError
+from meshd.errors import LocalError, MeshdError, ModelNotFound, NotReady, UsageError
 from meshd.identity.state_folder import holder_of
-from meshd.models.names import short_name
+from meshd.models.names import find_model, short_name
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
@@ -79,6 +79,27 @@ def order(room: Client, action: str, **body: str) -> None:
     room.post(f"/admin/{action}", body)
 
 
+def _kept(folder: Path) -> list[str]:
+    """The models of `meshd run` that the folder's node loads at its start."""
+    from meshd.node import kept_models
+
+    try:
+        return kept_models.read(background.settings(folder))
+    except MeshdError:  # with wrong settings no node starts
+        return []
+
+
+def _keep(folder: Path, names: Sequence[str]) -> None:
+    from meshd.node import kept_models
+
+    kept_models.write(folder, names)
+
+
+def _no_node(folder: Path) -> str:
+    kept = ", ".join(_kept(folder))
+    return f"{_NO_NODE}: `meshd run MODEL` starts one" + (f", and brings back {kept}" if kept else "")
+
+
 def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any]]:
     """A row for each model of the room. ``state``, ``layers`` and ``device`` are the asked node's."""
     room = reach(foreign_urls(url, state), state_dir(state))
@@ -87,9 +108,8 @@ def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any
     with room:
         status, peers = room.get("/status"), room.get("/mesh/peers")
         own = {model["model"]: model for model in models_of(status)}
-        held = [
-            (peer["name"], model["model"]) for peer in present(peers) for model in models_of(peer) if model["layers"]
-        ]
+        heard = [peer for peer in present(peers) if peer["state"] != "suspect"]
+        held = [(peer["name"], model["model"]) for peer in heard for model in models_of(peer) if model["layers"]]
         rows = []
         for name, model in {**own, **room_models(peers)}.items():
             here, hive = own.get(name, {}), hive_of(room, name)
@@ -111,7 +131,7 @@ def ps(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_jso
     def draw(rows: Sequence[Document]) -> RenderableType:
         if rows or holder_of(state_dir(state)) or foreign_urls(url, state):
             return _ps_table(rows)
-        return f"{_NO_NODE}: `meshd run MODEL` starts one"
+        return _no_node(state_dir(state))
 
     show(lambda: _loaded(url, state), draw, as_json=as_json, watch=watch)
 
@@ -182,14 +202,12 @@ def stop(
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
     if model is None and not foreign:
-        from meshd.node import kept_models
-
-        typer.echo("stopped this device's node" if background.stop(folder) else _NO_NODE)
-        kept_models.write(folder, ())
+        typer.echo(_end_node(folder))
         return
     room = reach(foreign, folder)
     if room is None:
-        raise LocalError(f"{model!r} is not loaded, as {_NO_NODE}: another one is given as --url ADDRESS")
+        typer.echo(_forget(folder, model or ""))
+        return
     with room:
         if model is None:
             order(room, "stop")
@@ -210,3 +228,21 @@ def stop(
     typer.echo(f"unloaded {own['model']}")
     if elsewhere:
         typer.echo(f"it still runs on {elsewhere}, so `meshd ps` lists it; stop it there too", err=True)
+
+
+def _end_node(folder: Path) -> str:
+    if not background.stop(folder):
+        return _no_node(folder)
+    kept = ", ".join(_kept(folder))
+    _keep(folder, ())
+    return "stopped this device's node" + (f", and unloaded {kept}" if kept else "")
+
+
+def _forget(folder: Path, model: str) -> str:
+    """Unload a model while no node runs: it does not return."""
+    kept = {given.partition(",")[0]: given for given in _kept(folder)}
+    name = find_model(model.partition(",")[0], kept)
+    if name is None:
+        raise LocalError(f"{model[:200]!r} is not loaded, as {_NO_NODE}; for another device's node add --url ADDRESS")
+    _keep(folder, [given for known, given in kept.items() if known != name])
+    return f"{_NO_NODE}; its next start will not load {name}"

@@ -91,21 +91,21 @@ def models(state: StateDir = None, as_json: Json = False) -> None:
 
 
 def remove(
-    name: Annotated[str, typer.Argument(help="A name as `meshd models` shows it.")],
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names as `meshd models` shows them.")],
     state: StateDir = None,
 ) -> None:
-    """Delete a model from this device."""
+    """Delete models from this device."""
     folder = state_dir(state)
     store = ModelStore.under(folder)
-    meant = store.name_of(model_name(name))
-    model = store.find(meant)
-    server = _server_of(model, folder) if model is not None else None
-    typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
-    if server is not None:
-        warn(
-            f"this device's node (process {server}) serves {meant}. It continues with the layers that are loaded, and has to"
-            " fetch them again at its next start"
-        )
+    for meant in dict.fromkeys([store.name_of(model_name(name)) for name in names]):
+        model = store.find(meant)
+        server = _server_of(model, folder) if model is not None else None
+        typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
+        if server is not None:
+            warn(
+                f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
+                " settings or its room ask for the model, its next start fetches it again"
+            )
 
 
 def _server_of(model: StoredModel, state: Path) -> str | None:

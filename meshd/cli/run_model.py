@@ -238,7 +238,7 @@ class Launch:
         if self._foreign and (hive := hive_of(room, wanted)) and hive["status"].startswith("healthy"):
             return room, wanted  # so a key that may only ask is enough
         try:
-            return room, _load(room, wanted)
+            return room, _load(room, wanted, keep=given is not None)
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
@@ -302,14 +302,20 @@ class Launch:
         return model.name + suffix if suffix else next(twins, model.name)
 
 
-def _load(room: Client, wanted: str) -> str:
-    """Have the node serve a model beside its others, wait until the room answers, and return the room's name for it."""
+def _load(room: Client, wanted: str, *, keep: bool) -> str:
+    """Have the node serve a model beside its others, wait until the room answers, and return the room's name for it.
+
+    ``keep``: also a model that the node took over from its room is to return at its next start.
+    """
     name = wanted.partition(",")[0]  # without the rehearsal model's options
     status, offered = room.get("/status"), room_models(room.get("/mesh/peers"))
     own = own_model(status, name)
     others = [model["model"] for model in models_of(status) if model is not own]
     if own is None or own["state"] == "failed":
         order(room, "load", model=wanted)
+    elif keep:
+        with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
+            order(room, "load", model=wanted)
     if own is None and others:
         _note(f"this node serves {', '.join(others)}; {name} is added, and nothing is unloaded")
     model, idle = _wait(room, name)

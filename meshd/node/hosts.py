@@ -106,6 +106,8 @@ class ModelHosts:
             raise Conflict(f"{known.name} is being unloaded; ask again in a few seconds", param="model")
         if known is not None and not known.serving.refusal:
             known.usage.ended(None, trio.current_time())
+            self._told = True
+            self._unsaved.set()
             return known.name
         unused = [host for host in self._all if not host.name or host.serving.refusal]
         if len(self._all) - len(unused) >= MAX_MODELS:

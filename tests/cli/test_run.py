@@ -13,6 +13,7 @@ from meshd.identity.state_folder import holder_of
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.checkpoints import write_model
+from tests.rooms import until
 
 pytestmark = pytest.mark.daemon
 
@@ -111,11 +112,42 @@ def test_models_outlive_the_node_until_meshd_stop(meshd):
     background.stop(Path("one"))  # as at a shutdown
     with Path("one/kept-models").open("ab") as file:
         file.write(b"removed/meanwhile\nhash:2\nhash:x\n\xff\x00\n")
+    for command in ("ps", "stop"):
+        assert "brings back hash:4, hash:2" in meshd(command).out
     assert meshd("run", "why not?").out == first
     assert served() == ["hash:4", "hash:2"]
-    meshd("stop")
+    assert "unloaded hash:4, hash:2" in meshd("stop").out
     meshd("run", "hash:3")
     assert served() == ["hash:3"]
+
+
+def test_the_rooms_model_is_kept_once_it_is_named(meshd):
+    meshd("run", "hash:4")
+    mesh = meshd("status", "--json", "--url", background.own_url(Path("one")))["mesh"]
+    background.start(Path("two"), ["--join", mesh])
+    until(lambda: any(row["layers"] for row in meshd("ps", "--state-dir", "two", "--json")), "it has the room's model")
+    meshd("run", "why not?", "--state-dir", "two")
+    assert not Path("two/kept-models").exists()
+    meshd("run", "hash:4", "--state-dir", "two")
+    assert "unloaded hash:4" in meshd("stop", "--state-dir", "two").out
+
+
+def test_a_kept_model_is_unloaded_while_no_node_runs(meshd):
+    Path("one").mkdir()
+    Path("one/kept-models").write_text("hash:4,seed=1\nhash:2,seed=1\n", encoding="utf-8")
+    assert "will not load hash:4" in meshd("stop", "hash:4").out
+    assert "is not loaded" in meshd("stop", "hash:4", status=1).err
+    assert Path("one/kept-models").read_text(encoding="utf-8") == "hash:2,seed=1\n"
+
+
+def test_rm_takes_several_models(meshd, tmp_path):
+    store = ModelStore.under(tmp_path / "one")
+    for name in ("a", "b", "c"):
+        write_model(tmp_path / name)
+        pull(str(tmp_path / name), store, record=lambda _folder: None)
+    meshd("rm", "a", "../x", status=2)
+    assert meshd("rm", "a", "c", "a").out.count("removed") == 2
+    assert list(store.names()) == ["b"]
 
 
 def test_a_node_that_cannot_start_gives_its_reason(meshd, monkeypatch):
