@@ -16,6 +16,7 @@ from xdist.scheduler import LoadScopeScheduling
 from meshd import system
 from meshd.cli.local_room import LocalRoom
 from tests import rooms
+from tests.fakes import threads
 
 ROOT = Path(__file__).parent.parent
 ROOMS = frozenset({"daemon", "netns"})
@@ -80,6 +81,12 @@ def logging_as_before() -> Iterator[None]:
         if type(handler) is logging.StreamHandler:  # pytest's own are of other classes
             root.removeHandler(handler)
     root.setLevel(level)
+
+
+@pytest.fixture
+def inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests in virtual time whose outcome must not depend on how soon a thread gets the processor."""
+    monkeypatch.setattr("trio.to_thread.run_sync", threads.inline)
 
 
 @pytest.fixture(scope="session")

@@ -69,5 +69,5 @@ def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
         "/mesh/peers": {"self": None, "peers": []},
         "/mesh/hive?model=m": {"model": "m", "status": "healthy"},
     }
-    assert _load(SimpleNamespace(get=documents.get), "m") == "m"
+    assert _load(SimpleNamespace(get=documents.get), "m", keep=False) == "m"
     assert capsys.readouterr().err == f"other nodes answer; {note}\n"

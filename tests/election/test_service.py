@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
+import pytest
 import trio
 import trio.testing
 
@@ -125,6 +126,7 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
     assert not any(waited), "nobody waits for a disk in the event loop"
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_a_promise_is_judged_by_the_room_as_it_is_when_it_comes() -> None:
     """15..30 was missing when the others were asked whether they stay; it has come back when they answer."""
     rooms: list[Directory] = []

@@ -129,6 +129,7 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
 
 
 @pytest.mark.parametrize("allowed", [True, False])
+@pytest.mark.usefixtures("inline_threads")
 def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch, allowed):
     pulls, local = [], LocalModel(spec(), tmp_path)
 

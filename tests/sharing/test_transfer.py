@@ -52,6 +52,7 @@ class Neighbour:
 
 
 @pytest.mark.parametrize(("pace_s", "took_about_s"), [((0.01, 9.0), 10.0), ((2.0, 3.0), 24.0)])
+@pytest.mark.usefixtures("inline_threads")
 def test_who_is_done_takes_over_from_who_is_slow(
     pace_s: tuple[float, float], took_about_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +83,7 @@ def test_who_is_done_takes_over_from_who_is_slow(
         await transfer.run([PeerSource(SLOW, frozenset({"a"})), PeerSource(FAST, names)])
         return trio.current_time()
 
-    clock = trio.testing.MockClock(autojump_threshold=0.01)
+    clock = trio.testing.MockClock(autojump_threshold=0)
     began = clock.current_time()
     took_s = trio.run(main, clock=clock) - began
     assert written == {"a": SIZE, "b": SIZE}

@@ -25,6 +25,7 @@ import trio.testing
 from trio._core import _run as scheduler
 
 from meshd.vocabulary import Health
+from tests.fakes import threads
 
 NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
 """The name of the node that a task is part of; empty for the world's own."""
@@ -93,12 +94,6 @@ class Dice:
 _Random: Final = random.Random
 
 
-async def _inline(sync_fn: Callable[..., Any], *args: Any, **_options: Any) -> Any:
-    """A thread that is done before anybody else runs."""
-    await trio.lowlevel.checkpoint()
-    return sync_fn(*args)
-
-
 def _health() -> Health:
     return Health(ram_free_mb=4000, ram_total_mb=8000, load1=0.1)
 
@@ -131,7 +126,7 @@ def sealed(
             mock.patch.object(random, "Random", Drawn),
             mock.patch.object(random, "SystemRandom", Drawn),
             mock.patch.object(os, "urandom", urandom),
-            mock.patch.object(trio.to_thread, "run_sync", _inline),
+            mock.patch.object(trio.to_thread, "run_sync", threads.inline),
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
             mock.patch("meshd.node.health.sample", _health),
