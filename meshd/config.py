@@ -24,6 +24,7 @@ import platformdirs
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
+from meshd.models.hash_model import parse_hash_model
 from meshd.models.names import without_host
 from meshd.vocabulary import MAX_MODELS, Endpoint, LayerRange, is_model_name, is_node_name
 
@@ -157,9 +158,9 @@ def _models(text: str) -> str:
 
 
 def model_name(text: str) -> str:
-    """Parse one model of ``--model``. Raises ValueError."""
-    # The hash model's options (layer_mb and so on) are not part of its name; its own parser validates them.
+    """Parse one model of ``--model``. Raises ValueError; for the rehearsal model UsageError."""
     if text.startswith("hash:"):
+        parse_hash_model(text)
         return text
     text = without_host(text)
     if not is_model_name(text):
