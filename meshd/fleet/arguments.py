@@ -36,6 +36,7 @@ _ONLY_WITH: Final = {
     "read": ("--read", ["key", "rotate-key"]),
     "follow": ("--follow", ["logs"]),
     "all": ("--all", ["remove"]),
+    "readmit": ("--readmit", ["equip"]),
 }
 _TWO_ENGINES: Final = (
     "--model: these names need torch and llama.cpp, but a device gets one engine;"
@@ -61,6 +62,8 @@ _SYNONYMS: Final = {
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
+        if message.startswith("argument --flags: expected"):
+            message += ", joined to it as in --flags='--no-mdns'"
         raise UsageError(f"{message}; see mass-equip --help")
 
 
@@ -116,6 +119,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--follow", action="store_true", help="logs: keep printing new lines")
     add("--read", action="store_true", help="key, rotate-key: the read-only key for monitoring")
     add("--except", dest="barred", metavar="NODE", help="rotate-key: bar this node and give it no new key")
+    add("--readmit", action="store_true", help="equip: let the named devices in although they were barred")
     add("--grace", type=_seconds, default=10, metavar="S", help="rotate-key: how long clients may use the old key (10)")
     add("--all", action="store_true", help="remove: the whole fleet, without asking")
     add("--purge", action="store_true", help="remove: identity and models too")
@@ -145,6 +149,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     mistakes = {
         f"-i: no file {options.identity}": options.identity and not Path(options.identity).is_file(),
         "--except: the name is empty, so nobody would be barred": options.barred == "",
+        "--readmit: name the barred device on the command line": options.readmit
+        and (options.file or not options.words),
         "--parallel: at least 1": options.parallel < 1,
         "--lines: at least 1": options.lines < 1,
         "--all means the whole fleet; leave it out, or name no device": options.all and (options.words or options.file),

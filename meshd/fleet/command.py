@@ -25,19 +25,21 @@ from meshd.fleet.remove import remove
 from meshd.fleet.software import Wish
 from meshd.fleet.ssh import SshSession
 from meshd.fleet.upgrade import Upgrade
-from meshd.fleet.work import Fleet
+from meshd.fleet.work import Fleet, barred_note
 
 _UNLOCKED: Final = ("status", "logs", "run", "key")
+_GIVE_KEYS: Final = ("equip", "upgrade", "rotate-key")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. Errors are one line on stderr."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the terminal may be unable to encode a host name
+    changes = False
     try:
         options = arguments.parse(sys.argv[1:] if argv is None else argv)
-        folder = options.fleet or default_folder()
-        with contextlib.nullcontext() if options.dry_run or options.command in _UNLOCKED else alone(folder):
+        folder, changes = options.fleet or default_folder(), not (options.dry_run or options.command in _UNLOCKED)
+        with alone(folder) if changes else contextlib.nullcontext():
             return _run(options, Ledger.load(folder))
     except MeshdError as error:
         _print([f"mass-equip: {error.message}"], sys.stderr)
@@ -46,6 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         _print([f"mass-equip: {error}"], sys.stderr)
         return 1
     except KeyboardInterrupt:
+        _print(["mass-equip: interrupted; the same command finishes what was begun"] if changes else [], sys.stderr)
         return 130
 
 
@@ -93,8 +96,18 @@ def _devices(options: argparse.Namespace, ledger: Ledger) -> list[Device]:
     if options.barred and (lost := rotate.barred_id(ledger, options.barred)[1]):
         devices = [device for device in devices if device.where != lost.where]
     if not devices:
-        raise UsageError("no device is named, and none was equipped from here yet; see mass-equip --help")
-    return devices
+        cure = "a list is given with -f, -i is the SSH key" if options.identity else "see mass-equip --help"
+        raise UsageError(f"no device is named, and none was equipped from here yet; {cure}")
+    return _not_barred(devices, ledger) if options.command in _GIVE_KEYS and not options.readmit else devices
+
+
+def _not_barred(devices: Sequence[Device], ledger: Ledger) -> list[Device]:
+    """Leave out the barred devices, which an old list still names."""
+    notes = {device: f"{device} {barred_note(device)}" for device in devices if ledger.bars(device)}
+    if len(notes) == len(devices):
+        raise LocalError(notes[devices[0]])
+    _print([f"left out: {note}" for note in notes.values()], sys.stderr)
+    return [device for device in devices if device not in notes]
 
 
 def _show_list(source: str, devices: Sequence[Device]) -> None:
@@ -147,6 +160,7 @@ def _install(fleet: Fleet, options: argparse.Namespace, supplied: list[Path], pl
         dry_run=options.dry_run,
         accept_gap=options.accept_gap,
         downgrade=options.downgrade,
+        readmit=options.readmit,
     )
     with fleet.progress.step("preparing meshd's wheel"):
         cargo = wheels.load(supplied, place, ledger.folder / "wheels", keep=not options.dry_run)
@@ -161,11 +175,8 @@ def _rotate(fleet: Fleet, options: argparse.Namespace) -> list[str]:
     if options.read:
         rotate.replace_read_key(fleet, dry_run=options.dry_run)
         return [f"monitoring needs the new read key: {_own(options, 'key --read')}"]
-    barred, lost = rotate.barred_id(ledger, options.barred) if options.barred else ("", None)
+    barred = rotate.barred_id(ledger, options.barred)[0] if options.barred else ""
     rotate.Rotation(fleet, barred, grace_s=options.grace, dry_run=options.dry_run).run()
-    if lost is not None and not options.dry_run:
-        ledger.forget(lost)
-        ledger.save()
     lines = [
         f"clients and dashboards on other machines need the new API key: {_own(options, 'key')}",
         "invites and ask-only links end with the old key; a node outside this fleet needs a new invite",

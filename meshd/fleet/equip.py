@@ -7,6 +7,7 @@ because simultaneous elections would pick the same range.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -26,7 +27,7 @@ from meshd.fleet.software import WITH, Wish, engine_of
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import disk_of, waves
 from meshd.fleet.wheels import Cargo
-from meshd.fleet.work import Fleet, Worker, answers, came_up, has_place, refuse_a_broken_room, tell, until
+from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, has_place, refuse_a_broken_room, tell, until
 
 
 @dataclass(slots=True)
@@ -37,6 +38,7 @@ class DevicePlan:
     renew: str = ""  # the device it was cloned from
     fault: str = ""  # what is wrong with its daemon
     serving: bool = False  # its daemon works, so a restart must be a rolling one
+    lonely: bool = False  # its daemon works, and sees no other node
     founder: bool = False  # it is the room's first node, so no peer has to admit it
     text: str = ""  # contents of meshd.toml
     dirty: bool = False  # a change awaits a daemon restart
@@ -84,6 +86,7 @@ class Equipping:
         self.plans: dict[Worker, DevicePlan] = {}
         self.room = RoomFacts()
         self._turn = threading.Lock()
+        self._canary: Device | None = None  # the device that did not come back with new settings
         self._installer = Installer(wish, cargo, fleet.ledger, place)
 
     def run(self) -> None:
@@ -131,12 +134,21 @@ class Equipping:
 
     def _meet_all(self, wave: list[Worker]) -> None:
         self.plans |= {worker: DevicePlan(dirty=worker.facts["untold"]) for worker in wave}
+        self.fleet.each(self._admit, wave)
         owners = clones({worker.device: disk_of(worker.facts) for worker in self.plans}, self.fleet.ledger.entries)
         for worker in wave:
-            self.plans[worker].renew = owners.get(worker.device, "")
+            self.plans[worker].renew = self.plans[worker].renew or owners.get(worker.device, "")
         self.fleet.each(self._meet, wave)
         if not self.guides and len(self.room.seeds) < settings.MAX_SEEDS:
             self._meet_guides()
+
+    def _admit(self, worker: Worker) -> None:
+        """A barred device is refused, or with ``--readmit`` gets a new identity: the others block its old one."""
+        identity = worker.facts["identity"]
+        if not self.wish.readmit:
+            self.fleet.refuse_barred(worker)
+        elif any(entry.identity == identity for entry in self.fleet.ledger.bars(worker.device, identity)):
+            self.plans[worker].renew = "a barred node"
 
     def _meet(self, worker: Worker) -> None:
         """Diagnose an equipped device's daemon, and collect room facts from one that works."""
@@ -145,6 +157,8 @@ class Equipping:
             return
         if facts["untold"]:
             plan.fault = "an earlier run was not finished"
+        if facts["running"] and facts["config"].startswith(settings.HEAD) and not facts["stamp"]:
+            plan.fault = plan.fault or "its installation was missing"
         if facts["running"] is None:
             plan.fault = plan.fault or ("meshd was not running" if facts["stamp"] else "")
             return
@@ -154,6 +168,7 @@ class Equipping:
             plan.fault = f"meshd (pid {facts['running']}) did not answer"
             return
         status, plan.serving = seen["status"], True
+        plan.lonely = not any(peer["state"] == "alive" for peer in seen["peers"])
         if status["state"] in ("draining", "failed"):
             fault = (
                 f"the node had failed: {status['reason']}" if status["state"] == "failed" else "the node was draining"
@@ -218,6 +233,8 @@ class Equipping:
         if plan.renew:
             changes.append(f"give it an identity of its own (it has that of {plan.renew})")
         if new_text := facts["config"] != plan.text:
+            if not plan.wanted.missing:  # only the meshd that will read them can judge them
+                worker.ask("check_config", text=plan.text)
             changes.append(f"write meshd.toml: {', '.join(plan.text.splitlines()[1:]) or 'no settings'}")
         changes += self._installer.surroundings(worker)
         new_software = plan.wanted.missing and not _is_repair(facts, plan.wanted)
@@ -249,13 +266,14 @@ class Equipping:
         plan.dirty = True
 
     def _start(self, worker: Worker) -> None:
-        """Configure the device, and start its daemon unless that works."""
+        """Configure the device and start its daemon. One that works gets its settings later, when its turn to restart comes."""
         plan = self.plans[worker]
         self._give_key(worker, plan)
         if plan.renew:
             answer = worker.ask("identity", renew=True)
             worker.did(f"new identity {answer['node_id'][:8]}: it had that of {plan.renew}")
-        self._give_settings(worker, plan)
+        if not plan.serving:
+            self._give_settings(worker, plan)
         plan.dirty |= self._installer.surround(worker)
         if plan.serving:
             return
@@ -300,9 +318,9 @@ class Equipping:
     def _finish(self, worker: Worker) -> None:
         """Restart a working daemon if needed, and wait until the node serves and a peer has admitted it."""
         plan, fleet, version = self.plans[worker], self.fleet, self.cargo.version
-        if plan.serving and plan.dirty:
+        if plan.serving and (plan.dirty or worker.facts["config"] != self._settings(worker)):
             with self._turn:
-                seen = rolling.restart(worker, fleet, version=version, accept_gap=self.wish.accept_gap)
+                seen = self._restart(worker, plan)
             worker.did("restarted")
         else:
             worker.doing("waiting until it serves")
@@ -315,9 +333,41 @@ class Equipping:
         tell(worker, seen)
         with self._turn:
             self.room.learn(seen)
+            lifted = fleet.ledger.bars(worker.device, worker.facts["identity"])
+            fleet.ledger.barred = [entry for entry in fleet.ledger.barred if entry not in lifted]
             fleet.remember(worker)
         require_engine(plan.wanted, plan.lacking)
         worker.doing(f"serves {layers_of(worker.outcome.facts)}")
+
+    def _restart(self, worker: Worker, plan: DevicePlan) -> dict[str, Any]:
+        """A rolling restart. Settings with which one device does not come back go to no other that works."""
+        changed = worker.facts["config"] != self._settings(worker)
+        if changed and self._canary is not None:
+            raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
+        self._give_settings(worker, plan)
+        # With another key and no peer it is not in the room yet, so the room misses none of its layers.
+        outsider = plan.lonely and worker.facts["key"] not in ("", key_hash("\n".join(self.fleet.ledger.key)))
+        accept_gap = self.wish.accept_gap or outsider
+        try:
+            return rolling.restart(worker, self.fleet, version=self.cargo.version, accept_gap=accept_gap)
+        except NotUp as failed:
+            if not changed:
+                raise
+            self._canary = worker.device
+            raise DeviceFailed(f"{failed}{self._back(worker)}") from None
+
+    def _back(self, worker: Worker) -> str:
+        """Restore the former settings, unless the node only needs more time. Return a note for the report."""
+        with contextlib.suppress(DeviceFailed):
+            status = worker.ask("look").get("status", {})
+            if any(each.get("pull") or each["state"] in ("loading", "proving") for each in status.get("models", ())):
+                return " (it goes on loading; run this again, perhaps with a longer --wait)"
+            worker.doing("going back to its former settings")
+            worker.ask("set_config", text=worker.facts["config"])
+            before = worker.ask("restart", hung=True)["before"]
+            tell(worker, came_up(worker, version=self.cargo.version, before=before, wait_s=self.fleet.wait_s))
+            return " (back to its former settings)"
+        return " (and going back to its former settings failed)"
 
     def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:
         """Choose a new device's initial range by election, falling back to round-robin over the held ranges.

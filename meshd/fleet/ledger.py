@@ -62,6 +62,7 @@ class Ledger:
     """The ledger's contents; call `save` after a change.
 
     The fleet-wide options are kept until replaced. ``model`` and ``options`` apply to devices that have none of their own yet.
+    ``barred``: the devices that `rotate-key --except` shut out.
     """
 
     folder: Path
@@ -71,6 +72,7 @@ class Ledger:
     wheels: str = ""
     system_site_packages: bool = False
     options: DeviceOptions = field(default_factory=DeviceOptions)
+    barred: list[LedgerEntry] = field(default_factory=list)
 
     @classmethod
     def load(cls, folder: Path) -> Ledger:
@@ -85,6 +87,7 @@ class Ledger:
                 wheels=str(document.get("wheels", "")),
                 system_site_packages=bool(document.get("system_site_packages")),
                 options=DeviceOptions(**document.get("options", {})),
+                barred=[_entry(item) for item in document.get("barred", ())],
             )
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise LocalError(f"{path} is damaged ({error}); move it away and name the devices again") from None
@@ -97,6 +100,7 @@ class Ledger:
             "system_site_packages": self.system_site_packages,
             "options": dataclasses.asdict(self.options),
             "devices": [_item(entry) for entry in self.entries],
+            "barred": [_item(entry) for entry in self.barred],
         }
         self._write("fleet.json", json.dumps(document, indent=2) + "\n")
 
@@ -128,6 +132,21 @@ class Ledger:
 
     def forget(self, device: Device) -> None:
         self.entries = [entry for entry in self.entries if entry.device.where != device.where]
+
+    def bar(self, node_id: str) -> None:
+        """Move a node's entry to the barred ones."""
+        self.barred += [entry for entry in self.entries if entry.node_id == node_id]
+        self.entries = [entry for entry in self.entries if entry.node_id != node_id]
+
+    def bars(self, device: Device, identity: str = "") -> list[LedgerEntry]:
+        """The barred entries with this identity, or at this host and port: a stolen device may lie about who it is."""
+        host, _, port = device.where
+        return [
+            entry
+            for entry in self.barred
+            if (entry.device.where[0], entry.device.where[2]) == (host, port)
+            or (identity and entry.identity == identity)
+        ]
 
     # --- the mesh key -------------------------------------------------------------------------------------------------
 

@@ -30,6 +30,10 @@ def status(fleet: Fleet) -> None:
             worker.outcome.warnings.append(facts["boot_warning"])
         if facts["disk_free_mb"] < SPARE_DISK_MB:
             worker.outcome.warnings.append(f"its disk is full: {facts['disk_free_mb']} MB are free")
+        if not facts["stamp"]:
+            worker.outcome.warnings.append(
+                f"mass-equip's installation is missing; `mass-equip {worker.device}` makes it"
+            )
         if "status" not in seen:
             raise DeviceFailed(f"{seen['silent']}; `mass-equip {worker.device}` repairs it")
         tell(worker, seen)
@@ -38,7 +42,26 @@ def status(fleet: Fleet) -> None:
             raise DeviceFailed(f"the node is {seen['status']['state']}: {seen['status']['reason']}")
 
     fleet.each(look, survey(fleet))
-    refuse_a_broken_room(fleet, patience_s=0)
+    try:
+        refuse_a_broken_room(fleet, patience_s=0)
+    finally:
+        _compare(fleet)
+
+
+def _compare(fleet: Fleet) -> None:
+    """Warn of nodes that are not in the reported room, or that run another version than its reporter."""
+    if not fleet.view:
+        return
+    witness = fleet.view["status"]
+    room = {
+        witness["node_id"],
+        *(peer["node_id"] for peer in fleet.view["peers"] if peer["state"] not in ("dead", "left")),
+    }
+    for outcome in (worker.outcome for worker in fleet.well):
+        if outcome.facts["node_id"] not in room:
+            outcome.warnings.append(f"it is not in the room of {witness['name']}, which the last line describes")
+        if outcome.facts["version"] != witness["version"]:
+            outcome.warnings.append(f"{witness['name']} runs {witness['version']}; `mass-equip upgrade` evens that out")
 
 
 def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:

@@ -23,7 +23,8 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
     protected: set[Worker] = set()
 
     def remove_one(worker: Worker) -> None:
-        if stays and not accept_gap and worker in ids:
+        in_room = worker in ids and not fleet.ledger.bars(worker.device, worker.facts["identity"])
+        if stays and not accept_gap and in_room:
             seen = views[worker] | worker.ask("look")
             if alone := alone_with(seen["self"], seen["peers"], gone):
                 protected.add(worker)
@@ -43,3 +44,5 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
         if not dry_run and (not worker.outcome.error or (forget and worker not in protected)):
             fleet.ledger.forget(worker.device)
             fleet.ledger.save()
+        elif not (forget or worker.facts) and worker.device.where in equipped:
+            worker.outcome.warnings.append("it stays in the fleet; if it is gone for good, add --forget")

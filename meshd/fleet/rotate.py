@@ -15,7 +15,7 @@ from typing import Any, Final
 from meshd.errors import LocalError, UsageError
 from meshd.fleet.device.facts import key_lines
 from meshd.fleet.hosts import Device
-from meshd.fleet.ledger import Ledger
+from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, tell, until
 
@@ -41,9 +41,8 @@ def steps_left(old: list[str], new: str) -> list[tuple[str, list[str]]]:
 
 def barred_id(ledger: Ledger, word: str) -> tuple[str, Device | None]:
     """Resolve ``--except``: a node id, a node name or a device in the ledger. Raises UsageError."""
-    found = [
-        entry for entry in ledger.entries if word in (entry.node_id, entry.name, str(entry.device), entry.device.host)
-    ]
+    found = [entry for entry in ledger.entries if _is_named(entry, word)]
+    found = found or [entry for entry in ledger.barred if _is_named(entry, word)][-1:]
     if len(found) == 1 and found[0].node_id:
         return found[0].node_id, found[0].device
     if re.fullmatch("[0-9a-f]{32}", word):
@@ -51,6 +50,10 @@ def barred_id(ledger: Ledger, word: str) -> tuple[str, Device | None]:
     raise UsageError(
         f"--except {word}: {'several devices' if len(found) > 1 else 'no device of the fleet'}; name its node id"
     )
+
+
+def _is_named(entry: LedgerEntry, word: str) -> bool:
+    return word in (entry.node_id, entry.name, str(entry.device), entry.device.host)
 
 
 def replace_read_key(fleet: Fleet, *, dry_run: bool) -> None:
@@ -89,6 +92,8 @@ class Rotation:
                 worker.outcome.changes += [*([f"bar {self.barred[:8]}"] if self.barred else []), *STEPS]
             return
         if self.barred:
+            self.ledger.bar(self.barred)  # first: a run that finishes this one may lack --except
+            self.ledger.save()
             self.fleet.each(self._bar)
             self._all_well("no key was changed")
         if not self.ledger.key:
@@ -114,6 +119,7 @@ class Rotation:
     def _look(self, worker: Worker) -> None:
         worker.doing("looking")
         worker.facts = worker.ask("facts", preparations=[])["facts"]
+        self.fleet.refuse_barred(worker)
         if not worker.facts["key"]:
             raise DeviceFailed("it has no mesh key; equip it first")
         seen = worker.ask("look")

@@ -29,6 +29,7 @@ class Wish:
     dry_run: bool = False
     accept_gap: bool = False
     downgrade: bool = False
+    readmit: bool = False
 
 
 def engines_of(models: str) -> set[str]:

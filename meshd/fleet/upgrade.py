@@ -39,6 +39,7 @@ class Upgrade:
         refuse_a_broken_room(self.fleet, patience_s=rolling.SETTLE_S)
 
     def _prepare(self, worker: Worker) -> None:
+        self.fleet.refuse_barred(worker)
         has = worker.facts["stamp"]
         if not has:
             raise DeviceFailed("meshd is not installed here; equip it first")

@@ -20,7 +20,13 @@ LOOK_EVERY_S: Final = 0.2
 SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
 UNDECIDED: Final = "yet"  # suffix of an observer's reason while it waits for its election or for a model
 
+CRASH_LOOP: Final = 3  # starts
+
 T = TypeVar("T")
+
+
+class NotUp(DeviceFailed):
+    """A daemon was started and does not serve."""
 
 
 @dataclass(slots=True, eq=False)
@@ -81,6 +87,11 @@ class Fleet:
         for future in spawn(lambda worker: attempt(work, worker), well, self.parallel):
             future.result()
 
+    def refuse_barred(self, worker: Worker) -> None:
+        """Fail a barred device that answers at another address. Call this before it gets a key."""
+        if found := self.ledger.bars(worker.device, worker.facts["identity"]):
+            raise DeviceFailed(f"this is {found[0].device}, which {barred_note(worker.device)}")
+
     def remember(self, worker: Worker) -> None:
         """Record a serving device in the ledger."""
         node, disk = worker.outcome.facts, worker.ask("facts", preparations=[])["facts"]
@@ -88,6 +99,11 @@ class Fleet:
             LedgerEntry(worker.device, node["node_id"], node["name"], disk["identity"], tuple(disk["macs"]))
         )
         self.ledger.save()
+
+
+def barred_note(device: Device) -> str:
+    """Why a device gets no key, and the way back."""
+    return f"was barred by rotate-key --except; `mass-equip {device} --readmit` lets it in again"
 
 
 def spawn(work: Callable[[Worker], T], workers: Sequence[Worker], limit: int = 0) -> dict[Future[T], Worker]:
@@ -133,12 +149,17 @@ def until(condition: Callable[[], Any], wait_s: float, lacking: Callable[[], str
 
 
 def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> dict[str, Any]:
-    """Wait until a new daemon process of this version serves, and return its ``look`` response."""
+    """Wait until a new daemon process of this version serves, and return its ``look`` response. Raises NotUp."""
     seen: dict[str, Any] = {}
+    started: set[int] = set()
 
     def up() -> dict[str, Any] | None:
         seen.clear()
         seen.update(worker.ask("look"))
+        if seen["pid"] not in (None, before):
+            started.add(seen["pid"])
+        if seen["pid"] is None and len(started) >= CRASH_LOOP:
+            raise DeviceFailed(f"it ended {len(started)} times: {lacking()}")
         fresh = "status" in seen and seen["pid"] != before and seen["status"]["version"] == version
         return seen if fresh and has_place(seen["status"]) else None
 
@@ -151,8 +172,11 @@ def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) 
             return f"meshd {status['version']} runs instead of {version}"
         return f"the node is {status['state']}: {status['reason'] or 'no reason given'}"
 
-    until(lambda: up() or "status" in seen, min(wait_s, SILENT_S), lacking)
-    return dict(until(up, wait_s, lacking))
+    try:
+        until(lambda: up() or "status" in seen, min(wait_s, SILENT_S), lacking)
+        return dict(until(up, wait_s, lacking))
+    except DeviceFailed as failed:
+        raise NotUp(str(failed)) from None
 
 
 def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:

@@ -62,6 +62,8 @@ def test_a_node_accepts_the_ledgers_read_key(tmp_path):
         ("remove one --all", "--all means the whole fleet"),
         ("status --follow", "only with logs"),
         ("rotate-key --except=", "nobody would be barred"),
+        ("--readmit", "name the barred device"),
+        ("one --flags --no-mdns", "--flags='--no-mdns'"),
         ("logs -n 0", "at least 1"),
         ("--wait nan", "not between"),
     ],

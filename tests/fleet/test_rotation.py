@@ -26,7 +26,7 @@ class Asker:
     def ask(self, do: str, **request: Any) -> dict[str, Any]:
         match do:
             case "facts":
-                facts = {"key": "has one", "blocked": self.blocked, "service": "", "privilege": ""}
+                facts = {"key": "has one", "identity": "i", "blocked": self.blocked, "service": "", "privilege": ""}
                 return {"facts": facts}
             case "look":
                 status = {"state": "ready", "reason": "", "layers": None, "version": "1", "model": "m", "name": "n"}

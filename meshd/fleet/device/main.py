@@ -118,18 +118,23 @@ def _mesh_ids() -> list[str]:
     return [key["mesh_id"] for key in json.loads(shown)["keys"]]
 
 
-def _set_config(request: Request) -> dict[str, Any]:
-    """Replace meshd.toml if this device's meshd accepts the new settings."""
-    path = places.state() / "meshd.toml"
-    trial = path.with_name("meshd.toml.new")
+def _check_config(request: Request) -> dict[str, Any]:
+    """Raise Trouble unless this device's meshd accepts the settings."""
+    trial = places.state() / "meshd.toml.new"
     places.write_whole(trial, request["text"])
     check = "import sys; from meshd.config import load; load(['--config', sys.argv[1]])"
     judged = run([places.environment() / "bin/python", "-P", "-c", check, trial])
+    trial.unlink()
     if judged.code:
-        trial.unlink()
-        raise Trouble(f"meshd does not accept the settings: {judged.last_line.rpartition('UsageError: ')[2]}")
+        cause = judged.last_line.rpartition("UsageError: ")[2].removeprefix(f"{trial}: ")
+        raise Trouble(f"meshd does not accept the settings: {cause}")
+    return {}
+
+
+def _set_config(request: Request) -> dict[str, Any]:
+    _check_config(request)
     places.write_whole(places.untold(), "")
-    trial.replace(path)
+    places.write_whole(places.state() / "meshd.toml", request["text"])
     return {}
 
 
@@ -229,6 +234,7 @@ _TABLE: dict[str, Callable[[Request], dict[str, Any]]] = {
     "set_key": _set_key,
     "get_key": _get_key,
     "new_key": _new_key,
+    "check_config": _check_config,
     "set_config": _set_config,
     "set_blocked": _set_blocked,
     "elect": _elect,
