@@ -149,8 +149,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     mistakes = {
         f"-i: no file {options.identity}": options.identity and not Path(options.identity).is_file(),
         "--except: the name is empty, so nobody would be barred": options.barred == "",
-        "--readmit: name the barred device on the command line": options.readmit
-        and (options.file or not options.words),
+        "--readmit: name the barred device, without a list": options.readmit and (options.file or not options.words),
         "--parallel: at least 1": options.parallel < 1,
         "--lines: at least 1": options.lines < 1,
         "--all means the whole fleet; leave it out, or name no device": options.all and (options.words or options.file),

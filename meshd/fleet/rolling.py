@@ -50,7 +50,7 @@ def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = Fa
     hung = "status" not in worker.ask("look", patient=True)
     if not hung:
         if not accept_gap:
-            _wait_for_others(worker, min(fleet.wait_s, REDUNDANCY_S))
+            _wait_for_others(worker)
         worker.doing("draining")
         if left := worker.ask("drain", patience_s=DRAIN_S)["left"]:
             worker.outcome.warnings.append(f"restarted while work ran: {left}")
@@ -62,7 +62,7 @@ def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = Fa
     return seen
 
 
-def _wait_for_others(worker: Worker, wait_s: float) -> None:
+def _wait_for_others(worker: Worker) -> None:
     alone: list[str] = []
 
     def held_elsewhere() -> bool:
@@ -74,8 +74,8 @@ def _wait_for_others(worker: Worker, wait_s: float) -> None:
             raise DeviceFailed(refusal(alone))
         return not alone
 
-    worker.doing("waiting until its layers are held elsewhere")
-    until(held_elsewhere, wait_s, lambda: refusal(alone))
+    worker.doing(f"waiting up to {REDUNDANCY_S / 60:g} minutes until its layers are held elsewhere")
+    until(held_elsewhere, REDUNDANCY_S, lambda: refusal(alone))
 
 
 def wait_until_admitted(worker: Worker, others: list[Worker], seen: dict[str, Any], wait_s: float) -> None:

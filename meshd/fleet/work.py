@@ -19,8 +19,7 @@ from meshd.fleet.ssh import Asker, DeviceFailed
 LOOK_EVERY_S: Final = 0.2
 SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
 UNDECIDED: Final = "yet"  # suffix of an observer's reason while it waits for its election or for a model
-
-CRASH_LOOP: Final = 3  # starts
+CRASH_LOOP: Final = 3  # a daemon that has ended so often will not serve
 
 T = TypeVar("T")
 

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from meshd.fleet import operations, rolling
+from meshd.fleet import operations
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
@@ -77,15 +77,6 @@ def test_a_crash_loop_is_not_waited_out(tmp_path):
     fleet.workers[0].asker.ask = lambda _do: next(looks)
     with pytest.raises(NotUp, match="it ended 3 times: silent; its log ends: no model"):
         came_up(fleet.workers[0], version="1", before=1, wait_s=600.0)
-
-
-def test_wait_limits_the_wait_for_replicas(tmp_path):
-    me = {"node_id": "a", "state": "alive", "admitted": True, "model": "m", "digest": "d", "layers": [0, 30]}
-    seen = Asker().ask("look") | {"self": me, "peers": [me | {"layers": None}]}
-    fleet = Fleet([ONE], lambda _device: Asker(), Ledger(tmp_path), wait_s=0.0)
-    fleet.workers[0].asker.ask = lambda _do, **_: seen
-    with pytest.raises(DeviceFailed, match=r"not within 0 s: layers 0\.\.30 of m are on this device alone"):
-        rolling.restart(fleet.workers[0], fleet, version="1")
 
 
 def test_status_names_a_node_of_another_room_or_version(tmp_path):
