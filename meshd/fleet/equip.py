@@ -318,9 +318,10 @@ class Equipping:
     def _finish(self, worker: Worker) -> None:
         """Restart a working daemon if needed, and wait until the node serves and a peer has admitted it."""
         plan, fleet, version = self.plans[worker], self.fleet, self.cargo.version
-        if plan.serving and (plan.dirty or worker.facts["config"] != self._settings(worker)):
+        changed = plan.serving and worker.facts["config"] != self._settings(worker)
+        if changed or (plan.serving and plan.dirty):
             with self._turn:
-                seen = self._restart(worker, plan)
+                seen = self._restart(worker, plan, changed=changed)
             worker.did("restarted")
         else:
             worker.doing("waiting until it serves")
@@ -333,15 +334,13 @@ class Equipping:
         tell(worker, seen)
         with self._turn:
             self.room.learn(seen)
-            lifted = fleet.ledger.bars(worker.device, worker.facts["identity"])
-            fleet.ledger.barred = [entry for entry in fleet.ledger.barred if entry not in lifted]
+            fleet.ledger.readmit(worker.device, worker.facts["identity"])
             fleet.remember(worker)
         require_engine(plan.wanted, plan.lacking)
         worker.doing(f"serves {layers_of(worker.outcome.facts)}")
 
-    def _restart(self, worker: Worker, plan: DevicePlan) -> dict[str, Any]:
-        """A rolling restart. Settings with which one device does not come back go to no other that works."""
-        changed = worker.facts["config"] != self._settings(worker)
+    def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> dict[str, Any]:
+        """A rolling restart. ``changed`` settings with which one device does not come back go to no other that works."""
         if changed and self._canary is not None:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
         self._give_settings(worker, plan)

@@ -148,6 +148,11 @@ class Ledger:
             or (identity and entry.identity == identity)
         ]
 
+    def readmit(self, device: Device, identity: str) -> None:
+        """Drop the entries that bar a device."""
+        lifted = self.bars(device, identity)
+        self.barred = [entry for entry in self.barred if entry not in lifted]
+
     # --- the mesh key -------------------------------------------------------------------------------------------------
 
     @property
