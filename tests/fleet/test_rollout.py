@@ -5,6 +5,7 @@ import time
 import pytest
 
 from meshd.fleet import operations
+from meshd.fleet.device.facts import key_hash
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
@@ -69,6 +70,22 @@ def test_a_device_that_does_not_come_back_stops_the_rollout(tmp_path, model, not
 def test_a_dry_run_has_the_settings_checked(tmp_path):
     errors, _ = equipped(tmp_path, model="bad", dry_run=True)
     assert errors == ["meshd does not accept the settings"] * 3
+
+
+@pytest.mark.parametrize(("key", "restarts"), [("another", True), (key_hash(KEY), False)])
+def test_a_lone_device_with_another_key_joins_without_accept_gap(tmp_path, key, restarts):
+    class Lone(Asker):
+        def ask(self, do, **request):
+            answer = {} if do == "set_key" else super().ask(do, **request)
+            answer.get("self", {}).update(layers=[0, 30], model="m", digest="d")
+            return answer
+
+    ledger, device = Ledger(tmp_path), Lone()
+    ledger.set_key([KEY])
+    device.facts = {"key": key, "untold": True}
+    fleet = Fleet([ONE], lambda _device: device, ledger, wait_s=0.0)
+    Equipping(fleet, Wish(offline=True), cargo(tmp_path), tmp_path).run()
+    assert ("restart" in device.asked, "on this device alone" in fleet.outcomes[0].error) == (restarts, not restarts)
 
 
 def test_a_crash_loop_is_not_waited_out(tmp_path):
