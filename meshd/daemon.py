@@ -24,6 +24,9 @@ from meshd.config import Config, load
 from meshd.directory import Roster
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog, LineFormatter, takes
+from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
+from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.residency import ResidencyService
 from meshd.identity import mesh_key, node_key
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing
@@ -35,12 +38,9 @@ from meshd.links.interface import Message, Stream
 from meshd.metrics.collector import RoomCollector
 from meshd.metrics.instruments import Instruments
 from meshd.models.store import ModelStore
-from meshd.node.host import DRAIN_S, ModelHost, StreamHandler
-from meshd.node.hosts import ModelHosts
 from meshd.node.invites import InviteApi
 from meshd.node.listen import ReadKeyWatch, Sockets, bound
 from meshd.node.network import BLOCKED, Network
-from meshd.node.residency import ResidencyService
 from meshd.node.status import ThisNode
 from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog

@@ -160,8 +160,8 @@ def torch_gpu():
     """The first real GPU that torch finds; skips where there is none."""
     import trio
 
+    from meshd.hosting.placement import listed_by
     from meshd.inference.engines import ENGINES
-    from meshd.node.placement import listed_by
 
     kind = ENGINES["torch"]
     for gpu in trio.run(listed_by, kind.gpus) if kind.installed and kind.may_have_gpus() else ():

@@ -81,7 +81,7 @@ def order(room: Client, action: str, **body: str) -> None:
 
 def _kept(folder: Path) -> list[str]:
     """The models of `meshd run` that the folder's node loads at its start."""
-    from meshd.node import kept_models
+    from meshd.hosting import kept_models
 
     try:
         return kept_models.read(background.settings(folder))
@@ -90,7 +90,7 @@ def _kept(folder: Path) -> list[str]:
 
 
 def _keep(folder: Path, names: Sequence[str]) -> None:
-    from meshd.node import kept_models
+    from meshd.hosting import kept_models
 
     kept_models.write(folder, names)
 

@@ -19,8 +19,8 @@ from meshd.election.plan import RoomPlan
 from meshd.election.plan import plan as plan_room
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
+from meshd.hosting.model import footprint_of
 from meshd.models.store import LocalModel, ModelStore
-from meshd.node.model import footprint_of
 from meshd.residency.plan import ModelPlan, plan_models
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
 

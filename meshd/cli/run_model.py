@@ -205,7 +205,7 @@ class Launch:
             _note("--join is left out, as the node runs already: `meshd stop` ends it")
 
     def means(self) -> Means:
-        from meshd.node.placement import on_processor
+        from meshd.hosting.placement import on_processor
 
         share = 1 - self._settings.kv_reserve
         own, *others = [peer["capacity_mb"] for peer in present(self._peers())] or [0]
@@ -257,7 +257,7 @@ class Launch:
             time.sleep(_POLL_S)
 
     def _default(self) -> str:
-        from meshd.node import kept_models
+        from meshd.hosting import kept_models
 
         known = [*room_models(self._peers()), *self._settings.models, *kept_models.read(self._settings)]
         name = known[0] if known else _first(self.choices())

@@ -1,4 +1,4 @@
-"""This node's lifecycle: model selection, stage loading, network wiring, health and status.
+"""This node's lifecycle: network wiring, invites, health and status.
 
 `meshd/daemon.py` composes these modules with gossip, links, chain and API.
 """

@@ -23,6 +23,7 @@ from meshd.gossip.channels import CHANNELS
 from meshd.gossip.mdns import survey
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
+from meshd.hosting.placement import on_processor
 from meshd.identity import mesh_key
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing
@@ -34,7 +35,6 @@ from meshd.links.pool import LinkPool
 from meshd.node.clones import keeps_identity_untrusted
 from meshd.node.join_check import JoinCheck
 from meshd.node.listen import Sockets, guards_of
-from meshd.node.placement import on_processor
 from meshd.signals import Signal
 from meshd.vocabulary import WIRE, Advert, Capability, Endpoint, NodeId, understands
 

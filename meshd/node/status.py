@@ -22,15 +22,15 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages import offers_that_fit
+from meshd.hosting.host import ModelHost
+from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.residency import ResidencyService
 from meshd.inference.engine import Engine
 from meshd.inference.supervisor import StageState
 from meshd.inference.text.text import Text
 from meshd.node.clones import CloneWatch
 from meshd.node.health import Draining, HealthSampler
-from meshd.node.host import ModelHost
-from meshd.node.hosts import ModelHosts
 from meshd.node.network import Network
-from meshd.node.residency import ResidencyService
 from meshd.routing.planner import Planner
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 

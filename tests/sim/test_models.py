@@ -10,9 +10,9 @@ import trio
 
 from meshd.cli.common import lines
 from meshd.errors import CallerError, Conflict, LocalError, ModelNotFound, ModelRefused
+from meshd.hosting import kept_models
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
-from meshd.node import kept_models
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE
@@ -195,7 +195,7 @@ async def test_a_load_that_no_source_has_leaves_the_node_serving(script):
     n1 = script.add(400, models=(A,))
     await script.until(lambda: n1.layers)
     engine = n1.engine
-    with mock.patch("meshd.node.model.fetch", side_effect=ModelRefused("no source has it")) as fetch:
+    with mock.patch("meshd.hosting.model.fetch", side_effect=ModelRefused("no source has it")) as fetch:
         for tries in (1, 2):
             await administer(n1, "load", model="org/none")
             await trio.sleep(5.0)
@@ -214,7 +214,7 @@ async def test_status_shows_the_progress_of_a_download_until_it_ends(script):
         await trio.sleep(3.0)
         raise LocalError("no network")
 
-    with mock.patch("meshd.node.model.fetch", fetch):
+    with mock.patch("meshd.hosting.model.fetch", fetch):
         n1 = script.add(400, "--model", "org/large", models=())
         for pull in ({"stage": "download", "progress": 0.4}, None):
             await trio.sleep(4.5)
@@ -229,7 +229,7 @@ async def test_a_model_that_the_advert_has_no_room_for_is_named_in_a_warning(scr
         rehearsal = parse_hash_model(flag(1 + long.index(config.model)))
         return LocalModel(replace(rehearsal.spec, name=config.model), rehearsal=rehearsal)
 
-    with mock.patch("meshd.node.model.named", named):
+    with mock.patch("meshd.hosting.model.named", named):
         n1, n2 = (script.add(0, "--model", model, models=()) for model in (",".join(long), long[0]))
         await trio.sleep(5.0)
     (peer,) = (await call(n2, "/mesh/peers"))["peers"]
@@ -254,10 +254,10 @@ async def test_a_node_without_a_named_model_keeps_the_copy_that_prevails_against
         stored["n3"] = copies[digest]
 
     with (
-        mock.patch("meshd.node.model.named", lambda config, _: config.model and stored[NODE.get()]),
-        mock.patch("meshd.node.model.by_digest", lambda digest, _: copies[digest]),
-        mock.patch("meshd.node.serving.ServingService.adopt", adopt),
-        mock.patch("meshd.node.hosts.prevailing", return_value=winner.spec.digest),
+        mock.patch("meshd.hosting.model.named", lambda config, _: config.model and stored[NODE.get()]),
+        mock.patch("meshd.hosting.model.by_digest", lambda digest, _: copies[digest]),
+        mock.patch("meshd.hosting.serving.ServingService.adopt", adopt),
+        mock.patch("meshd.hosting.hosts.prevailing", return_value=winner.spec.digest),
     ):
         for _ in range(2):
             script.add(0, "--model", "m", models=())
@@ -285,7 +285,7 @@ async def test_a_power_cut_keeps_loaded_models_but_neither_failed_nor_unloaded_o
     await script.answered(n1, B)
     for name in ("hash:12", "hash:11"):
         await administer(n1, "unload", model=name)
-    with mock.patch("meshd.node.model.fetch", side_effect=ModelRefused("no source has it")):
+    with mock.patch("meshd.hosting.model.fetch", side_effect=ModelRefused("no source has it")):
         await administer(n1, "load", model="org/none")
         await trio.sleep(5.0)
     assert (n1.daemon.config.state / kept_models.FILE).read_text().split() == [flag(C)]

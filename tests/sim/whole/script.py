@@ -73,8 +73,8 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     with (
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
-        mock.patch("meshd.node.host.CopySettings", partial(CopySettings, lag_rows=2)),  # answers are short here
-        mock.patch("meshd.node.serving.StageLoader", SlowLoader),
+        mock.patch("meshd.hosting.host.CopySettings", partial(CopySettings, lag_rows=2)),  # answers are short here
+        mock.patch("meshd.hosting.serving.StageLoader", SlowLoader),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
         try:

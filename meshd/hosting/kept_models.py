@@ -10,9 +10,9 @@ from typing import Final
 
 from meshd.config import Config, model_name
 from meshd.errors import MeshdError
+from meshd.hosting import model
 from meshd.identity.state_folder import naming_the_folder, write_whole
 from meshd.models.store import ModelStore
-from meshd.node import model
 from meshd.vocabulary import MAX_MODELS
 
 FILE: Final = "kept-models"  # a name on each line

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshd.errors import LocalError, ModelRefused
-from meshd.node import model
+from meshd.hosting import model
 from meshd.vocabulary import LayerRange
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
+from meshd.hosting.alarms import GapWatch
 from meshd.models.hash_model import parse_hash_model
-from meshd.node.alarms import GapWatch
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")

@@ -21,6 +21,7 @@ from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.eventlog import EventLog
+from meshd.hosting.placement import Placement
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.hash_engine import HashEngine
@@ -28,7 +29,6 @@ from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.manifest import read_manifest
 from meshd.models.spec import tensors_of
 from meshd.models.store import LocalModel
-from meshd.node.placement import Placement
 from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 

@@ -21,10 +21,10 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.eventlog import EventLog
-from meshd.node.host import ModelHost
-from meshd.node.hosts import ModelHosts
-from meshd.node.model import footprint_of
-from meshd.node.serving import Assignment
+from meshd.hosting.host import ModelHost
+from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.model import footprint_of
+from meshd.hosting.serving import Assignment
 from meshd.residency.budget import Footprint, MemoryBudget
 from meshd.residency.decider import Decider
 from meshd.residency.layout import layout_of, working

@@ -11,10 +11,10 @@ from meshd.config import Config
 from meshd.device import Gpu, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
+from meshd.hosting.placement import Placement, choose, listed_by, place
 from meshd.inference.engines import ENGINES, torch_may_have_gpus
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.models.store import LocalModel
-from meshd.node.placement import Placement, choose, listed_by, place
 from meshd.vocabulary import MB
 from tests.election.specs import spec
 

@@ -24,6 +24,9 @@ from meshd.election.capacity import check_fit, kv_budget
 from meshd.election.service import ElectionService, read_last_range, write_last_range
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, NotReady, StateError, StoreFull
 from meshd.eventlog import EventLog
+from meshd.hosting import model
+from meshd.hosting.load_stage import LoadingLog, StageLoader, Weights, election_settings, log_worker_line
+from meshd.hosting.placement import on_processor, place
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
@@ -33,9 +36,6 @@ from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
-from meshd.node import model
-from meshd.node.load_stage import LoadingLog, StageLoader, Weights, election_settings, log_worker_line
-from meshd.node.placement import on_processor, place
 from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import Capability, LayerRange, NodeId, NodeStatus, stored_name
 

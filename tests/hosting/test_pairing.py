@@ -1,7 +1,7 @@
 """The choice of a partner for tensor parallelism."""
 
 from meshd.directory import Directory, Member
-from meshd.node.pairing import partners
+from meshd.hosting.pairing import partners
 from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer
 
 

@@ -11,10 +11,10 @@ import trio
 
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
+from meshd.hosting.load_stage import LoadingLog, StageLoader, cuts_for
+from meshd.hosting.placement import Placement
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import LocalModel
-from meshd.node.load_stage import LoadingLog, StageLoader, cuts_for
-from meshd.node.placement import Placement
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId, NodeStatus, Offer
 
 ME = NodeId("f" * 32)

@@ -12,10 +12,10 @@ import trio.testing
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.errors import EngineFailed, LocalError, ModelNotFound, ModelRefused, StoreFull
+from meshd.hosting.serving import Assignment, ServingService, rooms_digest
 from meshd.inference.served import ServedModel
 from meshd.inference.text.client import TextEngine
 from meshd.models.store import LocalModel
-from meshd.node.serving import Assignment, ServingService, rooms_digest
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.election.specs import advert, node, spec
 from tests.fakes.adverts import advert_with
@@ -94,7 +94,7 @@ def test_a_model_that_cannot_come_ends_the_node(
             ended = True
         return ended
 
-    monkeypatch.setattr("meshd.node.model.fetch", fetch)
+    monkeypatch.setattr("meshd.hosting.model.fetch", fetch)
     assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) is (most is not None)
     assert len(tries) == most if most else len(tries) > 5
 
@@ -148,7 +148,7 @@ def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch,
             await serving._elect(None, local)
         assert "weights are missing" in serving.served.stage.reason
 
-    monkeypatch.setattr("meshd.node.model.fetch", pull)
-    monkeypatch.setattr("meshd.node.load_stage._lacking", lambda *_: ModelRefused("weights are missing"))
+    monkeypatch.setattr("meshd.hosting.model.fetch", pull)
+    monkeypatch.setattr("meshd.hosting.load_stage._lacking", lambda *_: ModelRefused("weights are missing"))
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert bool(pulls) is allowed

@@ -22,13 +22,13 @@ from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
 from meshd.errors import NotReady
 from meshd.eventlog import EventLog
+from meshd.hosting.alarms import GapWatch, OverclaimWatch
+from meshd.hosting.pairing import PairingService
+from meshd.hosting.serving import ServingService
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.store import ModelStore
-from meshd.node.alarms import GapWatch, OverclaimWatch
-from meshd.node.pairing import PairingService
-from meshd.node.serving import ServingService
 from meshd.residency.usage import ModelUsage
 from meshd.routing.planner import Planner
 from meshd.sharing.fetch import Fetcher

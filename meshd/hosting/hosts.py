@@ -17,14 +17,14 @@ from meshd.config import Config, model_name
 from meshd.directory import Directory, Roster, Verdict
 from meshd.errors import BadFrame, CallerError, Conflict, MeshdError, ModelNotFound, StateError, UsageError
 from meshd.eventlog import EventLog
+from meshd.hosting import kept_models
+from meshd.hosting.host import ModelHost
+from meshd.hosting.placement import on_processor
+from meshd.hosting.serving import RETRY_S
 from meshd.links.interface import Message, Stream
 from meshd.links.scoped import scope_untrusted
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
-from meshd.node import kept_models
-from meshd.node.host import ModelHost
-from meshd.node.placement import on_processor
-from meshd.node.serving import RETRY_S
 from meshd.residency.namesakes import namesakes, prevailing
 from meshd.signals import Signal
 from meshd.vocabulary import MAX_MODELS, Advert, NodeId, Offer
