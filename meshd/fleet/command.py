@@ -116,8 +116,8 @@ def _show_list(source: str, devices: Sequence[Device]) -> None:
 
 
 def _confirm_removal(devices: Sequence[Device], *, purge: bool) -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
-        return
+    if sys.stdin is None or not sys.stdin.isatty():  # such as a script whose $HOST is empty
+        raise UsageError("remove: no device is named; name the devices to remove, or pass --all for the whole fleet")
     _show_list("the whole fleet", devices)
     sys.stderr.write(f"Remove meshd{', its identities and its models' if purge else ''} from all of them? [y/N] ")
     sys.stderr.flush()

@@ -74,20 +74,25 @@ def test_wrong_usage(line, message, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("stdin", "words", "removes"),
+    ("stdin", "words", "status"),
     [
-        (Terminal("\n"), [], False),
-        (Terminal("y\n"), [], True),
-        (Terminal(), ["--all"], True),
-        (io.StringIO(), [], True),
+        (Terminal("\n"), [], 1),
+        (Terminal("y\n"), [], 0),
+        (Terminal(), ["--all"], 0),
+        (io.StringIO(), ["--all"], 0),
+        (io.StringIO(), [], 2),
+        (io.StringIO("y\n"), ["--purge", "--forget"], 2),
+        (io.StringIO(), [""], 2),
+        (io.StringIO(), ["-f", ""], 2),
+        (None, [], 2),
     ],
 )
-def test_removing_the_fleet_asks_at_a_terminal(stdin, words, removes, tmp_path, monkeypatch):
+def test_removing_the_fleet_needs_a_yes_at_a_terminal_or_all(stdin, words, status, tmp_path, monkeypatch):
     Ledger(tmp_path, [LedgerEntry(ONE)]).save()
     ran = []
     monkeypatch.setattr("sys.stdin", stdin)
     monkeypatch.setattr(command, "_dispatch", lambda *_: ran.append(True) or [])
-    assert (command.main(["remove", *words, "--fleet", str(tmp_path)]), bool(ran)) == (int(not removes), removes)
+    assert (command.main(["remove", *words, "--fleet", str(tmp_path)]), bool(ran)) == (status, status == 0)
 
 
 def test_only_admitted_peers_of_the_same_model_that_stay_are_replicas():
