@@ -7,6 +7,7 @@ ensurepip, which Debian packages apart. It runs under Python 3.8 too, to look fo
 from __future__ import annotations
 
 import argparse
+import csv
 import hashlib
 import http.client
 import io
@@ -154,7 +155,8 @@ def _program(name: str) -> Path:
 
 
 def _suitable_python() -> str:
-    for name in (sys.executable, *(f"python3.{minor}" for minor in range(15, 10, -1))):
+    # The base: this may be the Python of the environment that is about to be cleared.
+    for name in (os.path.realpath(sys.executable), *(f"python3.{minor}" for minor in range(15, 10, -1))):
         if output_of(name, "-Ic", "import sys, venv; assert sys.version_info >= (3, 11)") is not None:
             return name
     raise InstallFailed(f"Python {sys.version.split()[0]} is too old or incomplete; install Python 3.11 or newer")
@@ -165,18 +167,51 @@ def keep_bytecode(folder: Path) -> None:
 
     `pip_install` compiles nothing, so every command would otherwise compile all that it imports again.
     """
-    for site in (*folder.glob("lib/*/site-packages"), *folder.glob("Lib/site-packages")):
+    for site in _sites(folder):
         (site / "meshd-bytecode.pth").write_text("import sys; sys.dont_write_bytecode = False\n", encoding="ascii")
+
+
+def is_whole(folder: Path) -> bool:
+    """Return whether a folder is a virtual environment that runs and has every file of its packages.
+
+    Without its ``pyvenv.cfg``, its Python is the system's. And pip does not notice that a package has lost files.
+    """
+    python = folder / ("Scripts/python.exe" if _WINDOWS else "bin/python")
+    if output_of(python, "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
+        return False
+    try:
+        for package in (each for site in _sites(folder) for each in site.glob("*.dist-info")):
+            with (package / "RECORD").open(encoding="utf-8", newline="") as record:
+                # Bytecode has no hash, and scripts (../) are not needed to run.
+                names = [row[0] for row in csv.reader(record) if row[1:2] != [""] and not row[0].startswith("..")]
+            if not all((package.parent / name).exists() for name in names):
+                return False
+    except (OSError, ValueError, IndexError, csv.Error):
+        return False
+    return True
+
+
+def _sites(folder: Path) -> list[Path]:
+    return [*folder.glob("lib/*/site-packages"), *folder.glob("Lib/site-packages")]
+
+
+def discarded() -> Path:
+    """Return the name that the environment has while it is being deleted."""
+    return environment().with_name("meshd-env.removed")
 
 
 def install(source: str) -> Path:
     """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
-    python, again = _program("python"), _program("meshd").exists()
-    if output_of(python, "-Ic", "") is None:
+    python = _program("python")
+    shutil.rmtree(discarded(), ignore_errors=True)
+    if not is_whole(environment()):
+        if environment().exists():
+            note(f"{environment()} is incomplete; making it anew")
         environment().mkdir(parents=True, exist_ok=True)
         shared = ["--system-site-packages"] if _on_termux() else []  # cryptography and numpy come from pkg
         if output_of(_suitable_python(), "-Im", "venv", "--clear", "--without-pip", *shared, environment()) is None:
             raise InstallFailed(f"{environment()} cannot be written; choose another folder with XDG_DATA_HOME")
+    again = any(any(site.glob("meshd-*.dist-info")) for site in _sites(environment()))
     keep_bytecode(environment())
     ensure_pip(python)
     remote = "://" in source

@@ -7,7 +7,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from meshd.install.bootstrap import InstallFailed, command_folder, environment
+from meshd.install.bootstrap import InstallFailed, command_folder, discarded, environment, note
 
 
 def own_environment() -> Path:
@@ -31,7 +31,11 @@ def remove(place: Path) -> list[Path]:
     try:
         for link in links:
             link.unlink()
-        shutil.rmtree(place)
+        note(f"deleting {place}")
+        # One rename first: a deletion that is interrupted must not leave something that looks like an installation.
+        leftover = place.with_name(discarded().name)
+        shutil.rmtree(leftover, ignore_errors=True)
+        shutil.rmtree(place.rename(leftover))
     except OSError as error:
         raise InstallFailed(f"{error.filename} cannot be deleted ({error.strerror}); delete it by hand") from None
     return [*links, place]

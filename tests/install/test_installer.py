@@ -1,8 +1,10 @@
 """The installer's decisions. `.ci/install` runs it whole."""
 
 import hashlib
+import re
 import subprocess
 import sys
+import tomllib
 import venv
 from pathlib import Path
 
@@ -56,6 +58,38 @@ def test_modules_are_compiled_once_whatever_the_variables_say(tmp_path, monkeypa
     python = tmp_path / ("Scripts" if sys.platform == "win32" else "bin") / "python"
     bootstrap.keep_bytecode(tmp_path)
     assert bootstrap.output_of(python, "-c", "import sys; print(sys.dont_write_bytecode)") == "False"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the paths are those of POSIX")
+@pytest.mark.parametrize("lost", ["", "pyvenv.cfg", "lib/*/site-packages/a.py", "lib/*/site-packages/*/RECORD"])
+def test_a_half_removed_environment_is_made_anew_before_pip_runs(lost, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    place, prefixes = bootstrap.environment(), []
+    venv.create(place, symlinks=True)
+    (site,) = place.glob("lib/*/site-packages")
+    (site / "a-1.dist-info").mkdir()
+    (site / "a-1.dist-info/RECORD").write_text("a.py,sha256=x,0\n__pycache__/a.pyc,,\n")
+    (site / "a.py").touch()
+    bootstrap.discarded().mkdir()
+    for path in list(place.glob(lost)) if lost else []:
+        path.unlink()
+    monkeypatch.setattr(bootstrap, "ensure_pip", lambda _python: None)
+    prefix = "import sys; print(sys.prefix)"
+    monkeypatch.setattr(
+        bootstrap, "pip_install", lambda python, *_: prefixes.append(bootstrap.output_of(python, "-Ic", prefix))
+    )
+    bootstrap.install(".")
+    assert prefixes == [str(place)]
+    assert (site / "a-1.dist-info").exists() == (not lost)
+    assert not bootstrap.discarded().exists()
+
+
+def test_llama_cpp_is_pinned_to_one_version_everywhere():
+    root = Path(bootstrap.__file__).parents[2]
+    (pin,) = tomllib.loads((root / "pyproject.toml").read_text())["project"]["optional-dependencies"]["gguf"]
+    assert re.fullmatch(r"llama-cpp-python==[\d.]+", pin)
+    for constraints in ("constraints.txt", "meshd/fleet/constraints.txt"):
+        assert pin.replace("-", "_") in (root / constraints).read_text().split()
 
 
 @pytest.mark.parametrize(

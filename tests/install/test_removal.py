@@ -32,6 +32,17 @@ def test_it_leaves_the_state_and_the_commands_of_others(home, capsys):
     assert f"rm -r {home / 'state'}" in capsys.readouterr().out
 
 
+def test_an_interrupted_removal_leaves_no_half_of_an_installation(home, monkeypatch):
+    def interrupted(_path, ignore_errors=False):
+        if not ignore_errors:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("shutil.rmtree", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        install.uninstall(home / "state")
+    assert not environment().exists()
+
+
 def test_an_environment_of_another_tool_stays(home, monkeypatch):
     monkeypatch.setattr(sys, "prefix", str(home / "bin"))
     with pytest.raises(LocalError, match="pipx uninstall meshd"):
