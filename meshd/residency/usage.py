@@ -29,6 +29,16 @@ class ModelUsage:
         self._asked_s: float | None = None
         self._newest = Residence()  # the last use in the room
         self._idle_since = now
+        self.asked = False  # somebody told the room to serve it, and it is not covered yet
+        self.dormant = False  # it is only listed, and nobody has used it since
+
+    def ask(self) -> None:
+        """The model was just asked for: it waits for memory as a request does."""
+        self.asked, self.dormant = True, False
+
+    def rest(self) -> None:
+        """The model is only listed: it stays unloaded until its first request."""
+        self.asked, self.dormant = False, True
 
     def ended(self, keep_s: float | None, now: float) -> None:
         """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
@@ -47,10 +57,10 @@ class ModelUsage:
             self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_USED), self._asked_s
         newest = max([Residence(used=self.used, keep_s=self.keep_s), *others], key=lambda each: each.used)
         if newest.used > self._newest.used:
-            self._newest, self._idle_since = newest, now
+            self._newest, self._idle_since, self.dormant = newest, now, False
         if active is not None:
             self.demand = active
-        elif self.left_s(default_s, now) <= 0.0:
+        elif self.dormant or self.left_s(default_s, now) <= 0.0:
             self.demand = Demand.EXPIRED
         else:
             self.demand = Demand.RECENT if now - self.ended_at < RECENT_S else Demand.KEPT
