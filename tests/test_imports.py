@@ -18,7 +18,7 @@ PACKAGE = ROOT / "meshd"
 PURE = [
     f"meshd.{package}{module}"
     for package, names in {
-        "": "vocabulary dtypes errors directory",
+        "": "vocabulary dtypes errors directory kv_budget",
         "links.": "frame multiplex interface codec fault",
         "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core"
         " sightings beacons.messages",
@@ -55,7 +55,8 @@ DAEMON_MUST_NOT_LOAD = [
     "llguidance",
 ]
 
-# package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, device, signals, system.
+# package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
+# device, signals and system.
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
@@ -134,6 +135,7 @@ def test_packages_meet_only_at_the_seams() -> None:
                 "errors",
                 "user_text",
                 "dtypes",
+                "kv_budget",
                 "device",
                 "signals",
                 "system",
