@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 RELEASED = "61ec246"
+SECOND_RELEASE = "13db2c6"
 ROOT = Path(__file__).parents[2]
 
 

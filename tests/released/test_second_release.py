@@ -1,0 +1,91 @@
+"""A room of the second release is upgraded in place, under streams. That version itself writes the state folders."""
+
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import httpx
+import pytest
+
+from meshd.cli.local_room import LocalRoom
+from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.inference.hash_engine import reference
+from tests.models.tiny_gguf import tiny_gguf
+from tests.released.checkout import SECOND_RELEASE, code_from, export
+from tests.released.test_upgrade import surface
+from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, meshd, noise, streamed, tried, until
+
+pytestmark = pytest.mark.daemon
+
+KEPT = "hash:2,layer_mb=1"
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    try:
+        return export(SECOND_RELEASE, tmp_path_factory.mktemp("released"))
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and the commit {SECOND_RELEASE}")
+
+
+def answer(client, **body):
+    return until(partial(tried, partial(client.post, "/chain", {"max_tokens": 9, **body})), f"an answer to {body}")
+
+
+def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(released):
+    save(released / "key", KeyRing((MeshKey.generate(),)))
+    upgraded = threading.Event()
+
+    def ask(*entries):
+        with room.client(*entries) as client:
+            while not upgraded.is_set():
+                assert streamed(client, model="hash:30").tokens == expected(PROMPT, 64)
+
+    with LocalRoom(MODEL, common=[*FLAGS, "--mesh-key", str(released / "key")]) as room:
+        with code_from(released):
+            for name in ("n1", "n2"):
+                room.add(name)
+        room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
+        with room.client("n2") as client:
+            client.post("/admin/load", {"model": KEPT})
+            answer(client, model="hash:2", prompt=PROMPT)
+            client.post("/admin/invite", {"ask_only": True})
+            node_id = client.get("/status")["node_id"]
+        fields = surface(room, "n2")
+
+        with ThreadPoolExecutor() as pool:
+            clients = [pool.submit(ask, "n1", "n2"), pool.submit(ask, "n2", "n1")]
+            try:
+                for name in ("n1", "n2"):
+                    assert ended(room, name) == 0
+                    room.start(name)
+                    room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
+            finally:
+                upgraded.set()
+        assert [client.exception() for client in clients] == [None, None]
+
+        with room.client("n2") as client:
+            assert client.get("/status")["node_id"] == node_id
+            assert answer(client, model="hash:2", prompt=PROMPT)["tokens"] == reference(tuple(PROMPT.encode()), 9, 2)
+            assert client.post("/admin/invite/revoke")["revoked"] == 1
+        assert fields - surface(room, "n2") == set()
+        assert [name for name in room.nodes if "Traceback" in noise(room, name)] == []
+
+
+@pytest.mark.soak
+@pytest.mark.gguf
+def test_a_stored_and_kept_gguf_gives_the_same_tokens_after_the_upgrade(released, tmp_path):
+    with LocalRoom("", common=["--threads", "1", "--capacity-mb", "400", "--offline"]) as room:
+        with code_from(released):
+            node = room.add("n1")
+            pulled = meshd("pull", str(tiny_gguf(tmp_path / "tiny.gguf")), "--state-dir", str(node.home))
+        assert pulled.returncode == 0, pulled.stderr
+        with room.client() as client:
+            until(partial(tried, partial(client.post, "/admin/load", {"model": "tiny"})), "the node takes the model")
+            before = answer(client, model="tiny", tokens=[3, 4, 5])
+            assert ended(room, "n1") == 0
+            room.start("n1")
+            after = answer(client, tokens=[3, 4, 5])
+        assert (after["digest"], after["tokens"]) == (before["digest"], before["tokens"])
+        assert httpx.get(f"{node.url}/v1/models").json()["data"][0]["id"] == "tiny"
