@@ -25,7 +25,7 @@ from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.names import without_host
+from meshd.models.names import ascii_name, without_host
 from meshd.vocabulary import MAX_MODELS, Endpoint, LayerRange, is_model_name, is_node_name
 
 _ALIASES: Final = {  # other programs' names for our values
@@ -162,7 +162,7 @@ def model_name(text: str) -> str:
     if text.startswith("hash:"):
         parse_hash_model(text)
         return text
-    text = without_host(text)
+    text = ascii_name(without_host(text))
     if not is_model_name(text):
         raise ValueError(
             f"{text!r} is not a model name; a folder or a .gguf is pulled first (meshd pull), which prints its name"
@@ -294,6 +294,9 @@ class Config:
         "M",
         "model to serve, fetched if this device lacks it; repeat it for several (default: the room's)",
     )
+    room_models: bool | None = _option(
+        _bool, None, "", "also serve the room's list of models (default: on, unless --model or --layers is given)"
+    )
     keep_alive: float | None = _option(
         user_text.parse_keep_alive,
         None,
@@ -412,6 +415,7 @@ class Config:
     state_dir: Path | None = _option(
         _path, None, "DIR", "folder for identity, models and statistics (default: the platform's)"
     )
+    models_dir: Path | None = _option(_path, None, "DIR", "folder for the models (default: STATE-DIR/models)")
     config: Path | None = _option(_path, None, "FILE", "settings file (default: STATE-DIR/meshd.toml if there)")
     event_log: str = _option(_choice("json", "text"), "text", "json|text", "form of the event log on stdout")
     log_level: str = _option(
@@ -423,6 +427,16 @@ class Config:
     def state(self) -> Path:
         """The state folder."""
         return self.state_dir if self.state_dir is not None else default_state_dir()
+
+    @property
+    def store(self) -> Path:
+        """The folder of the model store."""
+        return self.models_dir if self.models_dir is not None else self.state / "models"
+
+    @property
+    def follows_room(self) -> bool:
+        """Whether this node serves every model on the room's list."""
+        return self.room_models if self.room_models is not None else self.model is None and self.layers is None
 
     @property
     def models(self) -> tuple[str, ...]:
@@ -501,7 +515,7 @@ def _parser() -> argparse.ArgumentParser:
         if not plain and "(default" not in text:
             text += f" (default: {option.default})"
         if key in _SWITCHES:
-            on_off = f" (default: {'on' if option.default else 'off'})"
+            on_off = "" if option.default is None else f" (default: {'on' if option.default else 'off'})"
             parser.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text + on_off)
         else:
             parser.add_argument(
@@ -573,6 +587,11 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 
     Raises UsageError, or LocalError for a missing key file or an unreadable state folder.
     """
+    return settled(as_given(argv, environ))
+
+
+def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
+    """The settings before `settled`, for commands that start no node. Raises as `load` does."""
     flags, rest = _parser().parse_known_args(_flags(argv))
     if rest:
         raise UsageError(f"{rest[0]!r} follows no flag: a model is given as --model NAME, text with spaces in quotes")
@@ -592,7 +611,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
     early: Config = replace(Config(), **{**env, **given})
     path = early.config or early.state / "meshd.toml"
     file = _from_file(path, required=early.config is not None)
-    return settled(replace(Config(), **{**_in_one_word(file), **_in_one_word(env), **_in_one_word(given)}))
+    return replace(Config(), **{**_in_one_word(file), **_in_one_word(env), **_in_one_word(given)})
 
 
 def _in_one_word(given: dict[str, Any]) -> dict[str, Any]:

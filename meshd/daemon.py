@@ -31,7 +31,7 @@ from meshd.identity import mesh_key, node_key
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing
 from meshd.identity.node_key import Identity
-from meshd.identity.state_folder import ADDRESS_FILE, StateFolder
+from meshd.identity.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.inference.engines import forget_installed
 from meshd.invites.service import InviteService
 from meshd.links.interface import Message, Stream
@@ -98,6 +98,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], config: Config, former:
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
         BlockList(config.state / BLOCKED).read()  # raises if damaged: the node would start with no peer blocked
         async with bound(config) as sockets, trio.open_nursery() as nursery:
+            folder.write(STORE_FILE, os.fsencode(config.store.absolute()))
             folder.write(ADDRESS_FILE, f"{os.getpid()} {identity.epoch} {sockets.http}\n".encode())
             daemon = Daemon(config, identity, ring, sockets, nursery, former=former, argv=argv)
             nursery.start_soon(_trim_heap)
@@ -135,7 +136,7 @@ class Daemon:
         self.config, self.nursery = config, nursery
         self.stopping = False  # a stop signal arrived
         self._argv, self.next_config = argv, config
-        self.store = ModelStore.under(config.state)
+        self.store = ModelStore(config.store)
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
             weight_alpha=config.route_weight_alpha,

@@ -273,6 +273,9 @@ class Offer:
     age_s: float | None = None  # only while another digest has this name: how long it had been served by then
     own_capability: Capability | None = None  # only beside other offers: these two stand for the advert's
     own_entry: bool = False
+    private: bool = (
+        False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
+    )
 
     @property
     def assigned(self) -> LayerRange | None:

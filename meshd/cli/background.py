@@ -20,7 +20,8 @@ from meshd.cli.common import api_key
 from meshd.client import Client, NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
-from meshd.identity.state_folder import ADDRESS_FILE, holder_of, naming_the_folder
+from meshd.identity.state_folder import ADDRESS_FILE, STORE_FILE, holder_of, naming_the_folder
+from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, Endpoint
 
 LOG_FILE: Final = "meshd.log"
@@ -45,6 +46,16 @@ class RunningNode:
 def settings(state: Path, flags: Sequence[str] = ()) -> config.Config:
     """The configuration that a node started now would have."""
     return config.load(["--state-dir", str(state), *flags])
+
+
+def store(state: Path, models_dir: Path | None = None) -> ModelStore:
+    """The store in ``models_dir``, else that of the folder's running node, else that of its settings."""
+    if models_dir is not None:
+        return ModelStore(config.as_given(["--state-dir", str(state), "--models-dir", str(models_dir)]).store)
+    with suppress(OSError):  # older versions write no such file
+        if holder_of(state):
+            return ModelStore(Path(os.fsdecode((state / STORE_FILE).read_bytes())))
+    return ModelStore(config.as_given(["--state-dir", str(state)]).store)
 
 
 def url_of(http: Endpoint | None) -> str:

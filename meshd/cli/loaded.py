@@ -14,14 +14,13 @@ from meshd.cli import background
 from meshd.cli.choices import size_text
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, api_key, plain_table, show, state_dir, urls_of
 from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of
-from meshd.cli.models import document_of
+from meshd.cli.models import ModelsDir, document_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotReady, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.models.names import find_model, short_name
-from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
 _NO_NODE: Final = "no node runs on this device"
@@ -79,17 +78,17 @@ def order(room: Client, action: str, **body: str) -> None:
     room.post(f"/admin/{action}", body)
 
 
-def _kept(folder: Path) -> list[str]:
+def _kept(folder: Path) -> dict[str, bool]:
     """The models of `meshd run` that the folder's node loads at its start."""
     from meshd.hosting import kept_models
 
     try:
         return kept_models.read(background.settings(folder))
     except MeshdError:  # with wrong settings no node starts
-        return []
+        return {}
 
 
-def _keep(folder: Path, names: Sequence[str]) -> None:
+def _keep(folder: Path, names: Mapping[str, bool]) -> None:
     from meshd.hosting import kept_models
 
     kept_models.write(folder, names)
@@ -152,9 +151,11 @@ def _ps_table(rows: Sequence[Document]) -> RenderableType:
     return _models_table(cells, "model") if cells else "no model is loaded: `meshd run` offers some"
 
 
-def list_models(url: NodeUrl = None, state: StateDir = None, as_json: Json = False) -> None:
+def list_models(
+    url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
+) -> None:
     """The models on this device and in the room."""
-    stored = ModelStore.under(state_dir(state)).models()
+    stored = background.store(state_dir(state), models_dir).models()
     rows = {model.name: {**document_of(model), "room": None} for model in stored}
     for row in _loaded(url, state):
         elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
@@ -234,15 +235,15 @@ def _end_node(folder: Path) -> str:
     if not background.stop(folder):
         return _no_node(folder)
     kept = ", ".join(_kept(folder))
-    _keep(folder, ())
+    _keep(folder, {})
     return "stopped this device's node" + (f", and unloaded {kept}" if kept else "")
 
 
 def _forget(folder: Path, model: str) -> str:
     """Unload a model while no node runs: it does not return."""
-    kept = {given.partition(",")[0]: given for given in _kept(folder)}
-    name = find_model(model.partition(",")[0], kept)
+    kept = _kept(folder)
+    name = find_model(model.partition(",")[0], [given.partition(",")[0] for given in kept])
     if name is None:
         raise LocalError(f"{model[:200]!r} is not loaded, as {_NO_NODE}; for another device's node add --url ADDRESS")
-    _keep(folder, [given for known, given in kept.items() if known != name])
+    _keep(folder, {given: here for given, here in kept.items() if given.partition(",")[0] != name})
     return f"{_NO_NODE}; its next start will not load {name}"

@@ -27,9 +27,14 @@ from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.manifest import as_dtype, read_manifest
+from meshd.models.names import ascii_name
 from meshd.models.qspec import QspecFile
 from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
+
+ModelsDir = Annotated[
+    Path | None, typer.Option("--models-dir", metavar="DIR", help="The model store; default: that of the node.")
+]
 
 
 def _layers(given: object) -> LayerRange | None:
@@ -51,10 +56,11 @@ def pull(
         typer.Option("--layers", parser=_layers, metavar="A..B", help="Of a model that the room serves: only these."),
     ] = None,
     state: StateDir = None,
+    models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
     """Download a model, or import a folder or a .gguf file. An interrupted download continues."""
-    store = ModelStore.under(state_dir(state))
+    store = background.store(state_dir(state), models_dir)
     try:
         model = fetch(name, store, layers)
     except MeshdError as error:
@@ -69,9 +75,9 @@ def pull(
         )
 
 
-def models(state: StateDir = None, as_json: Json = False) -> None:
+def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
     """The models on this device."""
-    found = ModelStore.under(state_dir(state)).models()
+    found = background.store(state_dir(state), models_dir).models()
     if as_json:
         typer.echo(json.dumps([document_of(model) for model in found], indent=2))
         return
@@ -93,11 +99,12 @@ def models(state: StateDir = None, as_json: Json = False) -> None:
 def remove(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names as `meshd models` shows them.")],
     state: StateDir = None,
+    models_dir: ModelsDir = None,
 ) -> None:
     """Delete models from this device."""
     folder = state_dir(state)
-    store = ModelStore.under(folder)
-    for meant in dict.fromkeys([store.name_of(model_name(name)) for name in names]):
+    store = background.store(folder, models_dir)
+    for meant in dict.fromkeys([store.name_of(model_name(ascii_name(name))) for name in names]):
         model = store.find(meant)
         server = _server_of(model, folder) if model is not None else None
         typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
@@ -123,7 +130,7 @@ def ensure(name: str) -> tuple[ModelSpec, Path | None]:
     """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
     if is_hash_model(name):
         return parse_hash_model(name).spec, None
-    store = ModelStore.under(state_dir(None))
+    store = background.store(state_dir(None))
     found = store.find(store.name_of(name))
     if found is None:
         fetch(stored_name(name), store)
@@ -142,6 +149,7 @@ def fetch(
     """Pull a model with progress and warnings on stderr."""
     from meshd.models.pull import pull as pull_into
 
+    before = store.digests()
     with bars() as progress, quiet_retries():
 
         def prove(folder: Path) -> None:
@@ -153,6 +161,8 @@ def fetch(
         model = pull_into(
             name, store, progress, prove, warn=warn, quantised=quantised, layers=layers, accept=accept, reuse=reuse
         )
+    if (former := before.get(model.name)) and former != model.spec.digest:
+        warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
     if model.manifest.missing_files:
         warn(f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and not proven")
     elif layers is None and not model.qspec.is_file():
@@ -226,12 +236,13 @@ def qspec(
     model: Annotated[str, typer.Argument(help="A name as `meshd models` shows it.")],
     out: Annotated[Path | None, typer.Option("--out", help="Write there instead of beside the model.")] = None,
     state: StateDir = None,
+    models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
     """Record a model's qspec again: the results that a node's layers are checked against."""
     if is_hash_model(model):
         raise LocalError(f"{model} needs no qspec: every node computes what is expected of it")
-    store = ModelStore.under(state_dir(state))
+    store = background.store(state_dir(state), models_dir)
     stored = store.get(model_name(model))
     if not can_record(stored.spec.dtype):
         raise LocalError(

@@ -45,7 +45,6 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, without_host
-from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, is_model_name
 
 DISCOVERY_S: Final = 4.0
@@ -198,7 +197,7 @@ class Launch:
 
     def __init__(self, stack: ExitStack, folder: Path, foreign: Sequence[str], flags: Sequence[str]) -> None:
         self._stack, self._folder, self._foreign, self._flags = stack, folder, foreign, flags
-        self._settings, self._store = background.settings(folder, flags), ModelStore.under(folder)
+        self._settings, self._store = background.settings(folder, flags), background.store(folder)
         found = reach(foreign, folder)
         self._room = stack.enter_context(found) if found else None
         if flags and found:

@@ -155,6 +155,7 @@ class _Advert(Struct, omit_defaults=True):
     age_s: _Number | None = field(name="A", default=None)
     own_capability: _Capability | None = field(name="C", default=None)
     own_entry: bool = field(name="E", default=False)
+    private: bool = field(name="P", default=False)
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
 
 
@@ -256,6 +257,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         age_s=offer.age_s,
         own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
         own_entry=offer.own_entry,
+        private=offer.private,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -285,6 +287,7 @@ def _offer(read: _Advert) -> Offer:
         read.age_s,
         _capability(read.own_capability) if read.own_capability else None,
         read.own_entry,
+        private=read.private,
     )
 
 

@@ -59,7 +59,7 @@ class ModelHost:
 
         self.roster = Roster(room.self_id)
         served = self.served = ServedModel(copies=config.copies)
-        common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore.under(config.state)
+        common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
         self.chain = ChainService(

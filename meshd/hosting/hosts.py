@@ -1,4 +1,4 @@
-"""The list of this node's models: adds and removes their hosts, and hands each its streams.
+"""The models of this node: adds and removes their hosts, and hands each its streams.
 
 There is always at least one host. On a node without a model it has no name, and adopts the room's unless one was unloaded.
 """
@@ -6,7 +6,9 @@ There is always at least one host. On a node without a model it has no name, and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -15,7 +17,7 @@ import trio
 from meshd.api.message import leaf_error
 from meshd.config import Config, model_name
 from meshd.directory import Directory, Roster, Verdict
-from meshd.errors import BadFrame, CallerError, Conflict, MeshdError, ModelNotFound, StateError, UsageError
+from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, ModelNotFound, StateError, UsageError
 from meshd.eventlog import EventLog
 from meshd.hosting import kept_models
 from meshd.hosting.host import ModelHost
@@ -25,6 +27,7 @@ from meshd.links.interface import Message, Stream
 from meshd.links.scoped import scope_untrusted
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
+from meshd.models.store import ModelStore
 from meshd.residency.namesakes import namesakes, prevailing
 from meshd.signals import Signal
 from meshd.vocabulary import MAX_MODELS, Advert, NodeId, Offer
@@ -32,8 +35,19 @@ from meshd.vocabulary import MAX_MODELS, Advert, NodeId, Offer
 CONFLICT_S: Final = 0.5  # between looks for a namesake; two in a row must agree
 
 
+class Origin(Enum):
+    """Why this node serves a model."""
+
+    OWN = auto()  # its settings name it, it was told to load it, or it adopted it from its room
+    HERE = auto()  # it was told to load it, and other nodes are not to adopt it
+    LIST = auto()  # it is on the room's list
+
+
 class ModelHosts:
-    """``make`` builds the host for a configuration with one model. ``changed`` is emitted when the advert may have changed."""
+    """``make`` builds the host for a configuration with one model. ``changed`` is emitted when the advert may have changed.
+
+    ``meaning`` returns the digest that was last pulled under a name anywhere in the room, or "".
+    """
 
     def __init__(
         self,
@@ -47,13 +61,16 @@ class ModelHosts:
         self._roster, self._log, self._nursery, self._config, self._make = roster, log, nursery, config, make
         self._processor = on_processor(config)  # measured once, before any model takes memory
         self.changed: Signal[[]] = Signal()
+        self.meaning: Callable[[str], str] = lambda _name: ""
         self._all: list[ModelHost] = []
+        self._origins: dict[ModelHost, Origin] = {}
         self._kept = kept_models.read(config)
         self._told = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
         self._unsaved = trio.Event()
         self.changed.subscribe(lambda: self._unsaved.set())  # noqa: PLW0108 - the event is replaced
         for name in (*config.models, *self._kept) or (None,):
-            self._add(replace(config, model=name, layers=None if self._all else config.layers))
+            origin = Origin.HERE if self._kept.get(name or "") else Origin.OWN
+            self._add(replace(config, model=name, layers=None if self._all else config.layers), origin)
         roster.verdict = self._refusal
         roster.changed.subscribe(self._on_directory)
 
@@ -72,7 +89,14 @@ class ModelHosts:
         return named > 1 or self._config.keep_alive is not None
 
     def offers(self) -> tuple[Offer, ...]:
-        return tuple(offer for host in self._all for offer in host.offers(alone=len(self._all) == 1))
+        return tuple(
+            replace(offer, private=self.origin(host) is not Origin.OWN)
+            for host in self._all
+            for offer in host.offers(alone=len(self._all) == 1)
+        )
+
+    def origin(self, host: ModelHost) -> Origin:
+        return self._origins.get(host, Origin.OWN)
 
     def start(self) -> None:
         """Serve the configured and the kept models. An error of a configured one ends the daemon."""
@@ -95,44 +119,60 @@ class ModelHosts:
 
     # --- load and unload ----------------------------------------------------------------------------------------------
 
-    def load(self, given: str) -> str:
+    def load(self, given: str, origin: Origin = Origin.OWN) -> str:
         """Let this node serve a model, and return its name. Raises CallerError."""
         try:
             name = model_name(given)
-            known = self._find(parse_hash_model(name).name if is_hash_model(name) else name)
+            known = self.find(parse_hash_model(name).name if is_hash_model(name) else name)
         except (ValueError, UsageError) as error:
             raise CallerError(str(error).removeprefix("--model "), param="model") from None
         if known is not None and known.closing:
             raise Conflict(f"{known.name} is being unloaded; ask again in a few seconds", param="model")
+        told = origin is not Origin.LIST
         if known is not None and not known.serving.refusal:
             known.usage.ended(None, trio.current_time())
-            self._told = True
-            self._unsaved.set()
+            self._told |= told
+            self._origins[known] = origin
+            self.changed.emit()
             return known.name
         unused = [host for host in self._all if not host.name or host.serving.refusal]
         if len(self._all) - len(unused) >= MAX_MODELS:
             raise Conflict(f"a node serves at most {MAX_MODELS} models; `meshd stop MODEL` unloads one", param="model")
         for old in unused:
-            self._all.remove(old)
+            self._forget(old)
             self._nursery.start_soon(old.close)
         pinned = not self._all and self._config.models[:1] in ((), (name,))
-        host = self._add(replace(self._config, model=name, layers=self._config.layers if pinned else None))
+        config = replace(self._config, model=name, layers=self._config.layers if pinned else None)
+        host = self._add(config if told else replace(config, dtype="auto"), origin)  # a listed name has its dtype
         self._start(host)
-        self._told = True
+        self._told |= told
         self.changed.emit()
         return host.name
 
+    def adopt(self) -> None:
+        """Serve the model that the other nodes have in common, as a node without a model does at its start."""
+        if len(self._all) < MAX_MODELS and all(host.name for host in self._all):
+            self._start(self._add(replace(self._config, model=None, layers=None)))
+
     async def unload(self, given: str) -> str:
         """Stop serving a model, and return its name once its memory is free. Raises ModelNotFound."""
-        host = self._find(given.partition(",")[0])
+        host = self.find(given.partition(",")[0])
         if host is None:
             names = [host.name for host in self._all if host.name]
             hint = nearest_model(given[:200], names) or f"; it serves {', '.join(names) or 'none'}"
             raise ModelNotFound(f"this node does not serve {given[:200]!r}{hint}", param="model")
+        await self.drop(host, "told to")
+        return host.name
+
+    async def drop(self, host: ModelHost, words: str) -> None:
+        """Close a host, and log ``words`` as the reason."""
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half closed
             await self._remove(host)
-        self._log.emit("unload", text=f"{host.name}: told to", model=host.name, why="told")
-        return host.name
+        self._log.emit("unload", text=f"{host.name}: {words}", model=host.name, why="told")
+
+    async def renew(self, host: ModelHost, model: str | None = None) -> None:
+        """Close a host, and put a new one in its place, which looks ``model`` or the same name up again."""
+        await self._remove(host, renew=not host.closing, model=model)
 
     async def _keep_saving(self) -> None:
         try:
@@ -145,9 +185,13 @@ class ModelHosts:
                 await self._save()
 
     async def _save(self) -> None:
-        """Keep the models that no setting names."""
-        served = [host.config.model or host.name for host in self._all if not (host.serving.refusal or host.closing)]
-        names = [name for name in served if name and name not in self._config.models]
+        """Keep the models that neither a setting nor the room's list names."""
+        served = {
+            host.config.model or host.name: self.origin(host) is Origin.HERE
+            for host in self._all
+            if not (host.serving.refusal or host.closing or self.origin(host) is Origin.LIST)
+        }
+        names = {name: here for name, here in served.items() if name and name not in self._config.models}
         if self._told and names != self._kept:
             self._kept = names
             try:
@@ -155,33 +199,38 @@ class ModelHosts:
             except StateError as error:
                 self._log.emit("store", level="warning", text=f"a restart will forget the models: {error.message}")
 
-    def _find(self, name: str) -> ModelHost | None:
+    def find(self, name: str) -> ModelHost | None:
+        """The host of the model that a typed name means."""
         known = {text: host for host in self._all for text in (host.config.model, host.name) if text}
         return known.get(find_model(name, known) or "")
 
-    def _add(self, config: Config, at: int = MAX_MODELS) -> ModelHost:
+    def _add(self, config: Config, origin: Origin = Origin.OWN, at: int = MAX_MODELS) -> ModelHost:
         host = self._make(config)
         host.serving.placement = self._processor
         host.served.changed.subscribe(self.changed.emit)
         self._all.insert(at, host)
+        self._origins[host] = origin
         return host
+
+    def _forget(self, host: ModelHost) -> None:
+        self._all.remove(host)
+        del self._origins[host]
 
     def _start(self, host: ModelHost, *, fatal: bool = False) -> None:
         if self.shared and host.config.layers is None:
             host.serving.assign(None)
         self._nursery.start_soon(host.run, partial(self._serve, host, fatal=fatal))
 
-    async def _remove(self, host: ModelHost, *, renew: bool = False) -> None:
-        """Close a host. ``renew``: put a new one in its place, which looks the name up again."""
+    async def _remove(self, host: ModelHost, *, renew: bool = False, model: str | None = None) -> None:
         await host.close()
         if host not in self._all:
             return
-        at = self._all.index(host)
-        del self._all[at]
+        at, origin = self._all.index(host), self.origin(host)
+        self._forget(host)
         if renew:
             # Without the name it would adopt the most advertised digest, which may still be the one that it gave up.
             named = host.config if host.config.model else replace(host.config, model=host.name, dtype="auto")
-            successor = self._add(named, at)
+            successor = self._add(replace(named, model=model or named.model), origin, at)
             successor.serving.warnings = host.serving.warnings
             self._start(successor)
         elif not self._all:
@@ -194,11 +243,27 @@ class ModelHosts:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_name, host)
+                nursery.start_soon(self._retain_files, host)
                 await host.serving.run()
         except ExceptionGroup as group:
             if fatal or (error := leaf_error(group)) is None:
                 raise
             host.serving.give_up(error)
+
+    async def _retain_files(self, host: ModelHost) -> None:
+        """Keep the model's files for as long as the host runs: its engine may have to load them again."""
+        if (folder := (await host.serving.found()).folder) is None:
+            return
+        store = ModelStore(self._config.store)
+        try:
+            with suppress(LocalError):  # where nothing can be written, no pull replaces them either
+                await trio.to_thread.run_sync(store.retain, folder)
+            await trio.sleep_forever()
+        finally:
+            twins = any(other is not host and other.digest == host.digest for other in self._all)
+            with trio.CancelScope(shield=True), suppress(LocalError):  # the next sweep makes up for it
+                if not twins:
+                    await trio.to_thread.run_sync(store.release, folder)
 
     def _refusal(self, advert: Advert) -> Verdict:
         """The node's own roster shows refusals, by any model. An admission holds only in its model's view."""
@@ -229,7 +294,7 @@ class ModelHosts:
                 self._log.emit("adopt", level="warning", text=text, model=host.name, digest=digest)
                 await trio.sleep(RETRY_S)
             else:
-                self._nursery.start_soon(partial(self._remove, host, renew=not host.closing))
+                self._nursery.start_soon(self.renew, host)
                 return
 
     async def _outranked(self, host: ModelHost) -> str:
@@ -241,7 +306,8 @@ class ModelHosts:
             if conflict != (host.age_s is not None):
                 host.age_s = trio.current_time() - host.began if conflict else None
                 self.changed.emit()
-            digest = prevailing(sides) if conflict else None
+            pulled = self.meaning(host.name)
+            digest = (pulled if pulled in sides else prevailing(sides)) if conflict else None
             if digest is not None and digest == before != host.digest:
                 return digest
             before = digest

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -16,28 +16,33 @@ from meshd.models.store import ModelStore
 from meshd.vocabulary import MAX_MODELS
 
 FILE: Final = "kept-models"  # a name on each line
+_HERE: Final = "--here"  # after a name: other nodes are not to adopt the model
 
 
-def read(config: Config) -> list[str]:
-    """The kept models that fit beside those of the settings. One that has left the store is not downloaded again."""
+def read(config: Config) -> dict[str, bool]:
+    """The kept models that fit beside those of the settings, and whether each is for this node only.
+
+    One that has left the store is not downloaded again.
+    """
     try:
-        lines = (config.state / FILE).read_text(encoding="utf-8", errors="replace").split()
+        lines = (config.state / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
-        return []
-    names: list[str] = []
-    store = ModelStore.under(config.state)
+        return {}
+    names: dict[str, bool] = {}
+    store = ModelStore(config.store)
     for line in lines:
         with contextlib.suppress(ValueError, MeshdError):
-            name = model_name(line)
+            name = model_name(line.strip().removesuffix(_HERE).strip())
             if name not in (*config.models, *names) and model.named(replace(config, model=name), store):
-                names.append(name)
-    return names[: MAX_MODELS - len(config.models)]
+                names[name] = line.strip().endswith(_HERE)
+    return dict(list(names.items())[: MAX_MODELS - len(config.models)])
 
 
-def write(state: Path, names: Sequence[str]) -> None:
+def write(state: Path, names: Mapping[str, bool]) -> None:
     """Raises StateError."""
     with naming_the_folder(state):
         if names:
-            write_whole(state / FILE, "".join(f"{name}\n" for name in names).encode())
+            lines = (f"{name} {_HERE}\n" if here else f"{name}\n" for name, here in names.items())
+            write_whole(state / FILE, "".join(lines).encode())
         else:
             (state / FILE).unlink(missing_ok=True)

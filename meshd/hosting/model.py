@@ -10,7 +10,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import trio
@@ -65,13 +64,14 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Loc
     return LocalModel.stored(model)
 
 
-async def fetch(name: str, state_dir: Path, log: Callable[[str], None], layers: LayerRange | None = None) -> None:
+async def fetch(name: str, config: Config, log: Callable[[str], None], layers: LayerRange | None = None) -> None:
     """Run `meshd pull` in a child process and pass its lines to ``log``. ``layers`` limits the download.
 
     Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
     last line.
     """
-    command = [sys.executable, "-m", "meshd", "pull", stored_name(name), "--state-dir", str(state_dir), "--json"]
+    command = [sys.executable, "-m", "meshd", "pull", stored_name(name), "--json"]
+    command += ["--state-dir", str(config.state), "--models-dir", str(config.store)]
     if layers is not None:
         command += ["--layers", str(layers)]
     last, status, document = "", -1, bytearray()

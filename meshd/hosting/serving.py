@@ -73,7 +73,7 @@ class ServingService:
         self._config, self._epoch, self.served = config, epoch, served
         self._fetcher, self._admission, self._hand_over = fetcher, admission, hand_over
         self.placement = on_processor(config)
-        self._store = ModelStore.under(config.state)
+        self._store = ModelStore(config.store)
         self.supervisor: EngineSupervisor | None = None
         self._election: ElectionService | None = None
         self._progress = LoadingLog(log)
@@ -371,7 +371,7 @@ class ServingService:
             self._log.emit("pull", text=line)
 
         try:
-            await model.fetch(name, self._config.state, on_line, layers)
+            await model.fetch(name, self._config, on_line, layers)
         finally:
             self.pull = None
 
@@ -386,7 +386,7 @@ def rooms_digest(directory: Directory, name: str | None = None) -> str:
         for member in directory.peers
         if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT) and member.incompatible is None
         for offer in (member.advert.offers if name is not None else member.advert.offers[:1])
-        if offer.digest
+        if offer.digest and (name is not None or not offer.private)
     ]
     base = find_model(stored_name(name), [stored_name(offer.model) for offer in offers]) if name is not None else None
     held = [offer.digest for offer in offers if name is None or base == stored_name(offer.model)]

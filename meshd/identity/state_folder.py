@@ -20,6 +20,7 @@ from meshd.errors import StateError
 
 LOCK_FILE = "lock"
 ADDRESS_FILE = "address"  # "PID EPOCH HOST:PORT": where the latest daemon listened for HTTP
+STORE_FILE = "models-dir"  # where the running node keeps its models
 
 
 @contextlib.contextmanager

@@ -3,12 +3,14 @@
 An exact match always wins. Names are case-insensitive, and hub names are aliases: ``HuggingFaceTB/SmolLM2-135M-Instruct`` is the
 built-in ``smollm2-135m``, and ``ORG/NAME`` and ``NAME`` match each other. ``@dtype`` is part of the name. The hub's host may be
 prefixed, and a page or file URL resolves to its model. ``:QUANTISATION`` selects a GGUF file instead of the default one.
-A short name of the catalog matches its GGUF and its checkpoint.
+A short name of the catalog matches its GGUF and its checkpoint. A name in another script matches its `ascii_name`.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
+import unicodedata
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 from urllib.parse import parse_qs, unquote
@@ -45,6 +47,19 @@ def without_host(given: str) -> str:
     file = file or parts[2:3]  # ORG/NAME/FILE.gguf
     tag = f":{file[0].rpartition('/')[2]}" if file and file[0].lower().endswith(".gguf") else ""
     return "/".join(parts[:2]) + tag + (f"@{revision}" if revision != "main" else "")
+
+
+def ascii_name(text: str) -> str:
+    """The name under which a file or model with letters beyond ASCII is stored, as every version of meshd accepts it.
+
+    It keeps what ASCII can spell, and ends in a hash of the whole, so that two such names stay apart. Other texts are unchanged.
+    """
+    whole = unicodedata.normalize("NFC", text)
+    if whole.isascii() or not whole.isprintable() or re.search(r"[/\\@]", whole):
+        return text
+    unaccented = "".join(char for char in unicodedata.normalize("NFD", whole) if not unicodedata.combining(char))
+    spelled = re.sub(r"[^A-Za-z0-9._-]+", "-", unaccented)[:110].strip(".-") or "model"
+    return f"{spelled}-{hashlib.sha256(whole.lower().encode()).hexdigest()[:8]}"
 
 
 def quantisation_in(text: str) -> str | None:
@@ -85,6 +100,7 @@ def nearest_model(given: str, known: Iterable[str]) -> str:
 def _spellings(wanted: str) -> Iterator[str]:
     """``wanted`` (lower case), and its equivalents if it is a short name, or its tag a file name or Ollama's ``latest``."""
     yield wanted
+    yield ascii_name(wanted.removesuffix(":latest"))
     short, at, dtype = wanted.partition("@")
     yield from (f"{name.lower()}{at}{dtype}" for name in hub_names(short))
     base, _, tag = wanted.partition(":")

@@ -18,7 +18,7 @@ from meshd.dtypes import SAFETENSORS
 from meshd.errors import UsageError
 from meshd.models.catalog import BUILT_IN, CATALOG, family_of, hub_names, listed, sizes_of
 from meshd.models.gguf.reader import gguf_name
-from meshd.models.names import without_host
+from meshd.models.names import ascii_name, without_host
 from meshd.vocabulary import is_model_name
 
 _CACHED: Final = "models--"
@@ -178,7 +178,7 @@ def _exists(check: Callable[[], bool]) -> bool:
 
 def _name_from(text: str) -> str:
     """A file's or folder's name as a model name."""
-    name = re.sub(r"[^A-Za-z0-9._-]+", "-", text)[:120].strip(".-")
+    name = re.sub(r"[^A-Za-z0-9._-]+", "-", ascii_name(text))[:120].strip(".-")
     if not is_model_name(name):
         raise UsageError(f"{text[:200]!r} gives no model name; rename it to letters, digits, '.', '_' and '-'")
     return name

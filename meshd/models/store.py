@@ -5,6 +5,7 @@ Layout under the root (``<state-dir>/models``)::
     registry.json      name -> folder
     m-<digest>/        one installed model, never changed after its rename into place
     new-PID-*, old-PID-*  folders on their way in or out; a sweep removes what crashed processes left
+    served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
     partial/<hash>/    what a broken pull has so far
     imported-<hash>    the digest that some local files gave (a cache)
     hashes.json        tensor hashes (a cache)
@@ -122,6 +123,10 @@ class ModelStore:
         """Every installed model's name, readable or not."""
         return sorted(self._registry())
 
+    def digests(self) -> dict[str, str]:
+        """The digest that each name means. Quick: it reads no manifest."""
+        return {name: folder.removeprefix("m-") for name, folder in self._registry().items()}
+
     def models(self) -> list[StoredModel]:
         """Everything installed and readable, by name."""
         return [model for name in sorted(self._registry()) if (model := self._read(name)) is not None]
@@ -234,9 +239,34 @@ class ModelStore:
             system.flush(self.root)
             registry[name] = target.name
             self._write_registry(registry)
-            if former is not None and former not in registry.values():
+            if former is not None and former not in {*registry.values(), *self._served()}:
                 self._discard(self.root / former)
         return self.get(name)
+
+    def retain(self, folder: Path) -> None:
+        """Keep a model's folder for this process, even if a pull gives its name to another model."""
+        with disk_errors(self.root):
+            self._marker(folder).touch()
+
+    def release(self, folder: Path) -> None:
+        """End `retain`, and delete the folder if no name means it any more."""
+        with disk_errors(self.root):
+            self._marker(folder).unlink(missing_ok=True)
+        self.sweep()
+
+    def _marker(self, folder: Path) -> Path:
+        return self.root / f"served-{os.getpid()}-{folder.name}"
+
+    def _served(self) -> set[str]:
+        """The folders that running processes retain. Removes the markers of those that have ended."""
+        found = set()
+        for marker in self.root.glob("served-*-m-*"):
+            _, owner, folder = marker.name.split("-", 2)
+            if owner.isdigit() and system.is_running(int(owner)):
+                found.add(folder)
+            else:
+                marker.unlink(missing_ok=True)
+        return found
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
         """Add a newly recorded qspec to an installed model, by atomic rename."""
@@ -285,7 +315,7 @@ class ModelStore:
             return
         with self._changing():
             written = self._written_registry()
-            used = set(written.values()) if written is not None else None
+            used = {*written.values(), *self._served()} if written is not None else None
             for entry in list(self.root.iterdir()):
                 if entry.name.startswith("old-"):
                     self._put_back(entry, used)

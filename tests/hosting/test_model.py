@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from meshd.config import Config
 from meshd.errors import LocalError, ModelRefused
 from meshd.hosting import model
 from meshd.vocabulary import LayerRange
@@ -18,15 +19,15 @@ def test_a_process_that_cannot_be_started_is_no_end_of_the_node(
 ) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     with pytest.raises(LocalError, match="meshd pull m cannot be started: No such file"):
-        trio.run(model.fetch, "m", tmp_path, lambda _line: None)
+        trio.run(model.fetch, "m", Config(state_dir=tmp_path), lambda _line: None)
 
 
 def test_what_is_fetched_for_a_dtype_is_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python, told = tmp_path / "python", tmp_path / "told"
-    python.write_text(f'#!/bin/sh\necho "$4 $8 $9" > {told}\n')
+    python.write_text(f'#!/bin/sh\necho "$4 ${{10}} ${{11}}" > {told}\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
-    trio.run(model.fetch, "m@int8", tmp_path, lambda _line: None, LayerRange(2, 4))
+    trio.run(model.fetch, "m@int8", Config(state_dir=tmp_path), lambda _line: None, LayerRange(2, 4))
     assert told.read_text() == "m --layers 2..4\n"
 
 
@@ -43,5 +44,5 @@ def test_a_name_without_a_source_is_told_from_a_source_that_is_away(
     if kind is LocalError:
         (state / "models").write_text("")
     with pytest.raises(LocalError) as caught:
-        trio.run(model.fetch, name, state, lambda _line: None)
+        trio.run(model.fetch, name, Config(state_dir=state), lambda _line: None)
     assert type(caught.value) is kind

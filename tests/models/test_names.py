@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -18,7 +19,7 @@ from meshd.models.sources import recognise
 from meshd.models.store import ModelStore
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1
-from tests.models.checkpoints import write_model
+from tests.models.checkpoints import CONFIG, write_model
 
 KNOWN = ["smollm2-135m", "smollm2-135m@int8", "Qwen/Qwen3-0.6B", "My-Model", "one/Same", "two/Same"]
 KNOWN += ["org/Big:Q8_0", "org/Big:Q4_K_M"]
@@ -114,3 +115,37 @@ def test_a_typing_error_is_told_when_a_model_is_pulled(store: ModelStore) -> Non
     for given, near in (("smolm2-135m", "smollm2-135m"), ("my-modle", "My-Model")):
         with pytest.raises(UsageError, match=rf"did you mean {near}\?"):
             pull(given, store)
+
+
+def test_names_in_any_script_stay_apart(tmp_path: Path, store: ModelStore) -> None:
+    typed = ["诗人-Q4_K_M", "律师-Q4_K_M", "поэт", "modèle", "modéle"]
+    pulled = [
+        pull(str(write_model(tmp_path / name, config={**CONFIG, "edition": i})), store) for i, name in enumerate(typed)
+    ]
+    assert [store.get(name).spec.digest for name in typed] == [model.spec.digest for model in pulled]
+    assert store.get("ПОЭТ:latest").name == pulled[2].name
+    assert store.get("mode\u0300le").name == pulled[3].name  # as macOS spells it
+
+
+def test_a_replacement_is_told_and_served_files_stay_until_they_are_released(
+    tmp_path: Path, store: ModelStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    former = store.get("My-Model")
+    store.retain(former.path)
+    with mock.patch("meshd.cli.models.can_record", return_value=False):
+        newer = write_model(tmp_path / "new/My-Model", config={**CONFIG, "edition": 2})
+        assert run(["pull", str(newer), "--models-dir", str(store.root)]) == 0
+    assert f"replaces the former My-Model ({former.spec.digest[:8]})" in capsys.readouterr().err
+    store.sweep()
+    assert store.get("My-Model").path != former.path
+    assert former.open().held() == (former.spec.whole,)
+    store.release(former.path)
+    assert not former.path.exists()
+
+
+def test_commands_use_the_models_dir_of_the_settings(
+    tmp_path: Path, store: ModelStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "meshd.toml").write_text(f"models_dir = '{store.root}'", encoding="utf-8")
+    assert run(["models", "--state-dir", str(tmp_path)]) == 0
+    assert "My-Model" in capsys.readouterr().out
