@@ -140,6 +140,7 @@ class App:
             Route("GET", "/readyz", none, self._readyz, health=True),
             Route("GET", "/health", none, self._health, health=True),
             Route("GET", "/status", read, self._status, health=True),
+            Route("GET", "/mesh/caller", read, _caller),
             Route("GET", "/mesh/peers", read, self._peers),
             Route("GET", "/mesh/hive", read, self._hive),
             Route("GET", "/mesh/model", read, self._model),
@@ -187,10 +188,11 @@ class App:
         self.guards.page(head, authority)
         path = self._canonical(head.path)
         route = self._find(replace(head, path=path))
-        tenant = self.guards.access.tenant(head, route.needs)
+        caller = self.guards.access.caller(head, route.needs)
 
         async def answer(request: Request, writer: Writer) -> Response | None:
-            return await self._handle(route, replace(request, path=path, tenant=tenant), writer)
+            known = replace(request, path=path, tenant=caller.tenant, right=caller.right, proven=caller.proven)
+            return await self._handle(route, known, writer)
 
         return RequestPlan(route.body_bytes, answer, health=route.health, live=route.live)
 
@@ -446,7 +448,12 @@ class App:
         return json_response({"status": "ok"}, headers=(("Date", formatdate(usegmt=True)),))
 
     async def _readyz(self, request: Request, _writer: Writer) -> Response:
-        digest = self._queried(request)
+        try:
+            digest = self._queried(request)
+        except ModelNotFound:
+            if request.right >= Right.READ:
+                raise
+            raise ModelNotFound("that model is not served here", param="model") from None  # hints name other models
         directory, facts, spec = self._view(digest)
         hive = views.hive_of(directory, facts, digest or views.room_digest(directory, spec), spec)
         if not (hive.whole or hive.idle):  # only a request loads an idle model, so a load balancer must send it
@@ -563,6 +570,10 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
     if found:
         return min(found)[2]
     return next(iter(get_close_matches("/" + "/".join(words), known, 1, cutoff=0.85)), None)
+
+
+async def _caller(request: Request, _writer: Writer) -> Response:
+    return json_response({"right": request.right.name.lower(), "proven": request.proven})
 
 
 async def _preflight(allowed: Headers, _request: Request, _writer: Writer) -> Response:

@@ -36,6 +36,7 @@ from meshd.api.message import (
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, are_events
 from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout
 from meshd.links.transport import SocketTransport
+from meshd.system.socket_owner import Address, socket_owner
 from meshd.vocabulary import MB
 
 # --- limits -----------------------------------------------------------------------------------------------------------
@@ -264,7 +265,7 @@ class Connection:
         self._place = place
         self.crowded = place is not None
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes)
-        self._client = _peer_address(stream)
+        self._client, self._user = _peer(stream)
         self._waiting = trio.CancelScope()
         self._finishing = False
         self._end_by = math.inf
@@ -347,6 +348,7 @@ class Connection:
             headers=headers,
             client=self._client,
             request_id=out.request_id,
+            user=self._user,
         )
         out.style = self._app.style(request)
         plan = self._app.plan(request, authority)
@@ -557,13 +559,16 @@ def _headers(event: h11.Request) -> dict[str, str]:
     return table
 
 
-def _peer_address(stream: trio.SocketStream) -> str:
-    """The client's address, an IPv4 one behind an IPv6 socket as IPv4; "" if it is gone already."""
+def _peer(stream: trio.SocketStream) -> tuple[str, int | None]:
+    """The client's address ("" if it is gone already), and its user if it is on this device."""
     try:
-        host = str(stream.socket.getpeername()[0])
-        address = ipaddress.ip_address(host.partition("%")[0])
+        client, server = _unmapped(stream.socket.getpeername()), _unmapped(stream.socket.getsockname())
     except (OSError, ValueError):
-        return ""
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        return str(address.ipv4_mapped)
-    return str(address)
+        return "", None
+    return client[0], socket_owner(client, server) if ipaddress.ip_address(client[0]).is_loopback else None
+
+
+def _unmapped(name: tuple[str, int]) -> Address:
+    """A socket's name, with an IPv4 address behind an IPv6 socket as IPv4."""
+    address = ipaddress.ip_address(name[0].partition("%")[0])
+    return str(getattr(address, "ipv4_mapped", None) or address), name[1]

@@ -4,6 +4,9 @@ A page in a local browser can send requests to loopback. Direct requests carry a
 through a name that points here have a foreign Host. Keys keep other people out. Only their hashes are stored, and compared in
 constant time.
 
+An address proves little: a proxy on this device lends loopback to strangers. So a caller without a key is admin only if the
+system says that it is the node's own user or root, and it gets nothing if it shows a sign of a proxy.
+
 Rights: ``read`` views the room, ``infer`` also runs requests, ``admin`` also drains.
 """
 
@@ -17,24 +20,17 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
 
 from meshd import user_text
 from meshd.api.message import Headers, Request
+from meshd.api.message import Right as Right  # noqa: PLC0414 - routes are declared with it
 from meshd.errors import Forbidden, Unauthorized, UsageError
+from meshd.system.socket_owner import ROOT
 
-_FORWARDING = ("forwarded", "x-forwarded-for", "x-real-ip")
+_PROXY_SIGNS = ("via", "forwarded", "x-forwarded-", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
+_OWN_PAGE = "x-mesh-page"  # the dashboard sends it; a page of another site cannot, unless its preflight is allowed
 _HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
 _ORIGIN = re.compile(r"[!-~]{1,300}")
-
-
-class Right(IntEnum):
-    """What a route needs; each includes those before it."""
-
-    NONE = 0
-    READ = 1
-    INFER = 2
-    ADMIN = 3
 
 
 class KeyRefused(Unauthorized):
@@ -88,17 +84,28 @@ def check_origin(request: Request, *, allowed: bool) -> None:
         if headers.get("sec-fetch-site") == "cross-site" and headers.get("sec-fetch-mode") != "navigate":
             raise Forbidden("requests from other web sites are refused")
         return
-    host = headers.get("host", "").lower()
-    scheme, _, rest = origin.lower().partition("://")
-    if not allowed and (scheme not in ("http", "https") or not host or rest != host):
+    if not allowed and _is_foreign(headers):
         raise Forbidden(
             f"origin {origin[:100]!r} is not this node; web pages of other sites may not call it"
-            " unless --allow-origin names them, or is '*' and they send a valid API key"
+            " unless --allow-origin names them, or is '*' and they send a valid API key."
+            " A proxy must pass the Host header on"
         )
     if request.method not in ("GET", "HEAD"):
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
         if kind != "application/json":
             raise Forbidden("a request with an Origin must say Content-Type: application/json")
+
+
+def _is_foreign(headers: Mapping[str, str]) -> bool:
+    """True for an Origin that is not the request's Host."""
+    host = headers.get("host", "").lower()
+    scheme, _, rest = headers.get("origin", "").lower().partition("://")
+    return "origin" in headers and (scheme not in ("http", "https") or not host or rest != host)
+
+
+def _is_proxied(headers: Mapping[str, str]) -> bool:
+    """True if a proxy has added a header, or has replaced the Host of our own page."""
+    return any(name.startswith(_PROXY_SIGNS) for name in headers) or (_OWN_PAGE in headers and _is_foreign(headers))
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -137,40 +144,61 @@ def parse_key_file(text: str, source: str) -> list[ApiKey]:
 
 
 @dataclass(frozen=True, slots=True)
+class Caller:
+    """Who sent a request. ``proven`` is false if the right rests on the address alone."""
+
+    right: Right = Right.NONE
+    tenant: str = ""
+    proven: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class Access:
     """Authorisation rules. ``trust_loopback``: callers on this device need no key (unless a key file is given). ``open_read``:
     reading needs no key. ``open_all``: no key exists and the owner opted in (``--insecure-lan``). ``more_keys`` returns the
-    keys that come and go while the node runs."""
+    keys that come and go while the node runs. ``device`` keeps this device's users apart from those of other devices."""
 
     keys: tuple[ApiKey, ...] = ()
     trust_loopback: bool = True
     open_read: bool = False
     open_all: bool = False
     more_keys: Callable[[], Iterable[ApiKey]] = tuple
+    device: str = ""
 
-    def tenant(self, request: Request, needs: Right) -> str:
-        """Return the request's tenant. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
-        if needs is Right.NONE:
-            return ""
+    def caller(self, request: Request, needs: Right) -> Caller:
+        """Return who asks. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
         key = self.key_of(request)
         if key is not None and key.right >= needs:
-            return key.tenant
-        if self.open_all or (self.open_read and needs is Right.READ):
-            return ""
-        if self.trust_loopback and _is_local(request):
-            return ""
+            return Caller(key.right, key.tenant)
+        keyless, given = self._keyless(request), _given_keys(request.headers)
+        link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
+        if link_ended and keyless.right is Right.INFER:  # behind a proxy that adds no header
+            keyless = self._stranger(request)
+        if keyless.right >= needs:
+            return keyless
         if key is not None:
             raise Forbidden(f"this key may not do that: it needs the right {needs.name.lower()!r}")
-        given = _given_keys(request.headers)
-        if any(each.startswith("mesh-ask-") for each in given):  # a guest cannot run `meshd key show`
+        if link_ended:  # a guest cannot run `meshd key show`
             raise KeyRefused(
                 "this ask-only link has ended or is incomplete: ask the room's owner for a new one,"
                 " which 'meshd invite --ask-only' makes"
             )
         problem = "this key is not known" if given else "a key is needed"
-        raise KeyRefused(
-            f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
-        )
+        if keyless.right is Right.INFER:
+            problem += ", since only the node's own user and root may do this without one"
+        raise key_refused(problem)
+
+    def _keyless(self, request: Request) -> Caller:
+        if self.open_all:
+            return Caller(Right.ADMIN)
+        if not (self.trust_loopback and _is_local(request)):
+            return self._stranger(request)
+        if request.user in (ROOT, None):
+            return Caller(Right.ADMIN, proven=request.user == ROOT)
+        return Caller(Right.INFER, f"user {request.user} of {self.device}")
+
+    def _stranger(self, request: Request) -> Caller:
+        return Caller(Right.READ if self.open_read else Right.NONE, f"address {request.client}")
 
     def key_of(self, request: Request) -> ApiKey | None:
         """Return the request's valid key, if it has one."""
@@ -183,6 +211,13 @@ class Access:
             if hmac.compare_digest(key.digest, digest):
                 found = key
         return found
+
+
+def key_refused(problem: str) -> KeyRefused:
+    """Return the 401 that says where the key is."""
+    return KeyRefused(
+        f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
+    )
 
 
 def _given_keys(headers: Mapping[str, str]) -> list[str]:
@@ -210,7 +245,7 @@ def _is_local(request: Request) -> bool:
         loopback = ipaddress.ip_address(request.client).is_loopback
     except ValueError:
         return False
-    return loopback and not any(name in request.headers for name in _FORWARDING)
+    return loopback and not _is_proxied(request.headers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,10 +263,13 @@ class Guards:
     def page(self, request: Request, authority: str | None) -> None:
         """The checks against web pages, which hold on every route. A page that rebinds a name has no key."""
         keyed = self.access.key_of(request) is not None
-        if not keyed:
+        # Through a proxy a caller without a key gets only what is public, such as the page that asks for the key.
+        harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
+        if not (keyed or harmless):
             check_host(request, authority, self.names)
+        own_page = _OWN_PAGE in request.headers and (keyed or harmless)
         # Without the key, "*" would give every site the trust that callers on this device have.
-        check_origin(request, allowed=self._names_origin(request) or (keyed and "*" in self.origins))
+        check_origin(request, allowed=own_page or self._names_origin(request) or (keyed and "*" in self.origins))
 
     def cors(self, request: Request) -> Headers:
         """Return the headers that let an allowed origin read a response. They never allow a browser's stored credentials."""

@@ -15,6 +15,7 @@ import re
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
@@ -36,11 +37,21 @@ SECURITY_HEADERS: Headers = (
 """Defaults for every response that does not set its own."""
 
 
+class Right(IntEnum):
+    """What a route needs; each includes those before it."""
+
+    NONE = 0
+    READ = 1
+    INFER = 2
+    ADMIN = 3
+
+
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request. ``client`` is the peer's address; ``tenant`` names the key it came with ("" for the room's own), so that
-    cached prompts are never shared between keys. ``passed_on`` marks a forwarded request. ``waited_s`` is the time already spent,
-    which counts against its deadline."""
+    """One request. ``client`` is the peer's address, and ``user`` owns its socket if that is on this device (see
+    `meshd.system.socket_owner`). ``tenant`` names the key it came with ("" for the room's own), so that cached prompts are never
+    shared between keys. ``right`` and ``proven`` are the `Caller`'s. ``passed_on`` marks a forwarded request. ``waited_s`` is the
+    time already spent, which counts against its deadline."""
 
     method: str
     path: str
@@ -52,6 +63,9 @@ class Request:
     tenant: str = ""
     passed_on: bool = False
     waited_s: float = 0.0
+    user: int | None = None
+    right: Right = Right.NONE
+    proven: bool = False
 
     def later(self, seconds: float) -> Request:
         """Return a copy that has waited ``seconds`` longer."""

@@ -36,7 +36,7 @@ from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
 from meshd.config import default_state_dir, is_there
 from meshd.errors import MeshdError, StateError, UsageError
-from meshd.identity import mesh_key
+from meshd.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
 from meshd.vocabulary import MB, Endpoint, is_model_name
@@ -150,7 +150,7 @@ def urls_of(given: Iterable[str] | None, flag: str = "--url") -> list[str]:
 
 
 def api_key(state: Path) -> str | None:
-    """MESHD_API_KEY, else the key derived from the mesh key in the state folder, else none. No message shows a key."""
+    """MESHD_API_KEY, else the key derived from the mesh key in the state folder, else its local key. No message shows a key."""
     given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
     if given and not is_sendable(given):
         raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")
@@ -160,7 +160,7 @@ def api_key(state: Path) -> str | None:
     path = Path(told or state / "mesh.key")
     try:
         found = is_there(path, "MESHD_MESH_KEY" if told else "--state-dir (MESHD_STATE_DIR)")
-        return mesh_key.load(path).api_key() if found else None
+        return mesh_key.load(path).api_key() if found else local_key.load(state)
     except StateError as error:  # drop the error's flag, which this command lacks
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import webbrowser
-from typing import Annotated
+from typing import Annotated, Literal
 from urllib.parse import quote
 
 import typer
 
 from meshd.cli.common import Url, api_key, state_dir, urls_of
 from meshd.client import Client, RequestFailed
-from meshd.errors import Unauthorized
+from meshd.errors import NotFound, Unauthorized
 
 _ANSWER_S = 5.0
 
@@ -23,8 +23,10 @@ def dashboard(
 ) -> None:
     """Open the dashboard in a browser, with the key if one is needed."""
     base = urls_of(url)[0]
-    key = api_key(state_dir(None)) if _needs_key(base) else ""
-    if key is None:
+    right = _keyless_right(base)
+    # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
+    key = "" if right == "all" else api_key(state_dir(None))
+    if key is None and right == "none":
         raise Unauthorized(
             f"{base} asks for a key: set MESHD_API_KEY to what `meshd key show --api` prints on its device"
         )
@@ -35,13 +37,19 @@ def dashboard(
         typer.echo(f"opened {base}/")
 
 
-def _needs_key(base: str) -> bool:
-    """Return whether the node requires a key. Raises NoEntry, or RequestFailed if the server is not a node."""
+def _keyless_right(base: str) -> Literal["all", "some", "none"]:
+    """Return what this user may do without a key. Raises NoEntry, or RequestFailed if the server is not a node."""
     with Client(base, timeout_s=_ANSWER_S) as room:
         try:
             room.get("/status")
         except RequestFailed as error:
             if error.http_status != Unauthorized.status:
                 raise
-            return True
-    return False
+            return "none"
+        try:
+            caller = room.get("/mesh/caller")
+        except RequestFailed as error:
+            if error.http_status != NotFound.status:
+                raise
+            return "all"  # an older node trusts every caller on its device
+    return "all" if caller["right"] == "admin" and caller["proven"] else "some"

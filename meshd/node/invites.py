@@ -17,7 +17,7 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.fields import read_json
-from meshd.api.guards import ApiKey, Right
+from meshd.api.guards import ApiKey, Right, key_refused
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.dtypes import file_format
@@ -88,6 +88,8 @@ class InviteApi:
         if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s"}):
             raise CallerError(f"unknown field {unknown[0][:40]!r}; an invite takes ask_only and ttl_s")
         ask_only, ttl_s = fields.flag("ask_only"), round(fields.number("ttl_s", DEFAULT_TTL_S, 1, MAX_TTL_S))
+        if not (ask_only or request.proven):
+            raise key_refused("this system cannot tell who calls, so a device's invite needs `meshd invite` or the key")
         wheel = b"" if ask_only else await self._own_wheel()
         room_key = (self._table.ring or self._make_key()).first
         http, *others = self._addresses(request)

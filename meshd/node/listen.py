@@ -19,9 +19,10 @@ from meshd.errors import LocalError, StateError
 from meshd.eventlog import EventLog
 from meshd.gossip.transport import UdpSocket
 from meshd.gossip.transport import bind as bind_udp
-from meshd.identity import read_key
+from meshd.identity import local_key, read_key
 from meshd.identity.mesh_key import KeyRing
 from meshd.links import pool
+from meshd.system import socket_owner
 from meshd.vocabulary import Endpoint
 
 READ_KEY_POLL_S: Final = 2.0
@@ -77,13 +78,17 @@ def guards_of(config: Config, ring: KeyRing | None) -> Guards:
         except user_text.Unreadable as error:
             raise LocalError(f"--api-key-file {config.api_key_file}: {error}") from error
         keys += parse_key_file(text, str(config.api_key_file))
+    open_all = config.insecure_lan and not keys
+    if ring is None and not open_all and not socket_owner.is_supported():
+        keys.append(ApiKey.of(local_key.load_or_make(config.state), Right.ADMIN, own=True))
+    device = socket.gethostname()  # the network name, regardless of --name
     access = Access(
         tuple(keys),
         trust_loopback=config.api_key_file is None,
         open_read=config.open_read,
-        open_all=config.insecure_lan and not keys,
+        open_all=open_all,
+        device=f"{config.name}@{device}",
     )
-    device = socket.gethostname()  # the network name, regardless of --name
     told = [endpoint.host for endpoint in (config.advertise, config.advertise_http) if endpoint is not None]
     own = [config.name, device, device.partition(".")[0], *told, *config.host_names]
     return Guards(access, host_names(own), config.allow_origin)

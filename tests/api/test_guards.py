@@ -49,16 +49,16 @@ def test_rights(spell: Any, key: str, right: Right, allowed: bool) -> None:
     access = Access(KEYS)
     asked = request(authorization=spell(key))
     if allowed:
-        access.tenant(asked, right)
+        access.caller(asked, right)
     else:
         with pytest.raises(Forbidden, match="right"):
-            access.tenant(asked, right)
+            access.caller(asked, right)
 
 
 @pytest.mark.parametrize("header", [{}, {"authorization": bearer("wrong")}, {"authorization": "Digest x"}])
 def test_without_a_known_key_the_answer_says_where_it_is(header: dict[str, str]) -> None:
     with pytest.raises(KeyRefused, match="meshd key show --api"):
-        Access(KEYS).tenant(request(**header), Right.READ)
+        Access(KEYS).caller(request(**header), Right.READ)
 
 
 BROKEN = ["Basic !!!", "Basic ###", "Basic", "Basic YQ", "Bearer", "nonsense", ""]
@@ -67,8 +67,8 @@ BROKEN = ["Basic !!!", "Basic ###", "Basic", "Basic YQ", "Bearer", "nonsense", "
 @pytest.mark.parametrize("header", BROKEN)
 def test_a_broken_authorization_is_a_key_that_nobody_knows(header: str) -> None:
     with pytest.raises(KeyRefused, match="meshd key show --api"):
-        Access(KEYS).tenant(request(authorization=header), Right.READ)
-    assert Access(KEYS).tenant(request(LOCAL, authorization=header), Right.READ) == ""
+        Access(KEYS).caller(request(authorization=header), Right.READ)
+    assert Access(KEYS).caller(request(LOCAL, authorization=header), Right.READ).tenant == ""
 
 
 @pytest.mark.parametrize("header", BROKEN)
@@ -83,37 +83,37 @@ def test_what_needs_no_key_does_not_look_at_any(header: str) -> None:
 
 @pytest.mark.parametrize("address", [LOCAL, "127.9.9.9", "::1"])
 def test_callers_on_this_device_need_no_key_unless_a_key_file_is_given(address: str) -> None:
-    assert Access(KEYS).tenant(request(address), Right.ADMIN) == ""
+    assert Access(KEYS).caller(request(address), Right.ADMIN).tenant == ""
     with pytest.raises(KeyRefused):
-        Access(KEYS, trust_loopback=False).tenant(request(address), Right.READ)
+        Access(KEYS, trust_loopback=False).caller(request(address), Right.READ)
 
 
-@pytest.mark.parametrize("header", ["forwarded", "x_forwarded_for", "x_real_ip"])
+@pytest.mark.parametrize("header", ["forwarded", "via", "x_forwarded_for", "x_forwarded_proto", "x_real_ip"])
 def test_a_proxy_on_this_device_does_not_lend_its_address(header: str) -> None:
     with pytest.raises(KeyRefused):
-        Access(KEYS).tenant(request(LOCAL, **{header: "203.0.113.9"}), Right.READ)
+        Access(KEYS).caller(request(LOCAL, **{header: "203.0.113.9"}), Right.READ)
 
 
 @pytest.mark.parametrize("address", ["", "not an address", "8.8.8.8", "::ffff:8.8.8.8"])
 def test_everybody_else_is_remote(address: str) -> None:
     with pytest.raises(KeyRefused):
-        Access(KEYS).tenant(request(address), Right.READ)
+        Access(KEYS).caller(request(address), Right.READ)
 
 
 def test_open_read_lets_everybody_see_and_nobody_ask() -> None:
     access = Access(KEYS, open_read=True)
-    assert access.tenant(request(), Right.READ) == ""
+    assert access.caller(request(), Right.READ).right is Right.READ
     with pytest.raises(KeyRefused):
-        access.tenant(request(), Right.INFER)
+        access.caller(request(), Right.INFER)
 
 
 def test_open_all_is_for_a_room_without_any_key() -> None:
-    assert Access(open_all=True).tenant(request(), Right.ADMIN) == ""
+    assert Access(open_all=True).caller(request(), Right.ADMIN).tenant == ""
 
 
 def test_each_key_is_a_tenant_of_its_own() -> None:
     access = Access(KEYS)
-    tenants = [access.tenant(request(authorization=bearer(key)), Right.READ) for key in (MESH, READ, INFER)]
+    tenants = [access.caller(request(authorization=bearer(key)), Right.READ).tenant for key in (MESH, READ, INFER)]
     assert tenants[0] == ""
     assert len(set(tenants)) == 3
     assert not any(key in repr(KEYS) for key in (MESH, READ, INFER))
@@ -252,5 +252,5 @@ def test_a_refused_caller_is_refused_before_its_body() -> None:
 
 def test_an_ended_ask_only_link_is_not_sent_for_the_owners_key() -> None:
     with pytest.raises(KeyRefused, match=r"has ended or is incomplete.*meshd invite --ask-only") as refused:
-        Access(KEYS).tenant(request(authorization="Bearer mesh-ask-0123"), Right.INFER)
+        Access(KEYS).caller(request(authorization="Bearer mesh-ask-0123"), Right.INFER)
     assert "key show" not in refused.value.message

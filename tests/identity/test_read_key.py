@@ -21,10 +21,10 @@ def test_it_only_reads_and_loopback_needs_none(tmp_path):
     watch = ReadKeyWatch(tmp_path, None)
     access = guards_of(Config(), KeyRing((MeshKey.generate(),))).accepting(lambda: watch.keys).access
     remote = Request("GET", "/", headers={"authorization": f"Bearer {key}"}, client="192.0.2.1")
-    assert access.tenant(remote, Right.READ)
+    assert access.caller(remote, Right.READ).tenant
     with pytest.raises(Forbidden):
-        access.tenant(remote, Right.INFER)
-    assert access.tenant(Request("GET", "/", client="127.0.0.1"), Right.ADMIN) == ""
+        access.caller(remote, Right.INFER)
+    assert access.caller(Request("GET", "/", client="127.0.0.1"), Right.ADMIN).tenant == ""
 
 
 def test_a_running_node_follows_the_file(tmp_path):

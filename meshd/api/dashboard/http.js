@@ -17,7 +17,8 @@ export class ApiError extends Error {
 export async function call(path, options = {}) {
   for (;;) {
     const key = currentKey();
-    const headers = { ...options.headers, ...(key ? { Authorization: `Bearer ${key}` } : {}) };
+    // X-Mesh-Page tells the node that this is its own page, also where a proxy has replaced the Host.
+    const headers = { ...options.headers, "X-Mesh-Page": "1", ...(key ? { Authorization: `Bearer ${key}` } : {}) };
     const response = await fetch(path, { cache: "no-store", ...options, headers, credentials: "omit" });
     if (response.ok) return response;
     const body = await response.json().catch(() => null); // a proxy's error page is not JSON

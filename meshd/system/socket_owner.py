@@ -1,0 +1,69 @@
+"""Which user owns the other end of a TCP connection on loopback.
+
+Linux answers that through sock_diag(7), in constant time. Android forbids the question, and other systems are not asked.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import struct
+import sys
+from ipaddress import ip_address
+from typing import Final
+
+ROOT: Final = 0
+NOBODY: Final = -1
+
+Address = tuple[str, int]
+
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY: Final = 20
+_NLM_F_REQUEST: Final = 1
+_ANY: Final = 0xFFFFFFFF  # every state; no cookie
+_HEADER: Final = struct.Struct("=IHHII")  # nlmsghdr
+_QUESTION: Final = struct.Struct("=BBxxI36sIII")  # inet_diag_req_v2
+_ANSWER: Final = struct.Struct("=4x4s56xII")  # of inet_diag_msg: both ports, uid, inode
+
+
+def socket_owner(client: Address, server: Address) -> int | None:
+    """Return the user id of the client's socket; None if this system cannot tell.
+
+    This process's own user counts as `ROOT`. A socket that is closed already belongs to `NOBODY`.
+    """
+    if sys.platform != "linux" or not is_supported():
+        return None
+    try:
+        user = _look_up(client, server)
+    except OSError:
+        return NOBODY
+    return ROOT if user == os.geteuid() else user
+
+
+@functools.cache
+def is_supported() -> bool:
+    """Whether this system names the owner of a socket. It is tried once, on a socket of our own."""
+    try:
+        with socket.create_server(("127.0.0.1", 0)) as own:
+            return _look_up(own.getsockname(), ("127.0.0.1", 0)) != NOBODY
+    except OSError:
+        return False
+
+
+def _look_up(source: Address, destination: Address) -> int:
+    if sys.platform != "linux":
+        raise OSError("only Linux has sock_diag")
+    hosts = [ip_address(host) for host, _ in (source, destination)]
+    family = socket.AF_INET if hosts[0].version == 4 else socket.AF_INET6
+    ports = struct.pack("!HH", source[1], destination[1])
+    pair = ports + b"".join(host.packed.ljust(16, b"\0") for host in hosts)
+    question = _QUESTION.pack(family, socket.IPPROTO_TCP, _ANY, pair, 0, _ANY, _ANY)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(_HEADER.pack(_HEADER.size + len(question), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0) + question)
+        reply = kernel.recv(4096, socket.MSG_DONTWAIT)  # the kernel has answered when `send` returns
+    if _HEADER.unpack_from(reply)[1] != _SOCK_DIAG_BY_FAMILY:
+        return NOBODY
+    found, user, inode = _ANSWER.unpack_from(reply, _HEADER.size)
+    # For a connection that is gone the kernel offers a listener on its port, and it calls a closed socket root's.
+    return int(user) if found == ports and inode else NOBODY
