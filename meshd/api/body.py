@@ -126,7 +126,8 @@ async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
     messages = read_messages(fields.get("messages"))
     variables = fields.get("chat_template_kwargs") or {}
     tools, form = read_tools(fields).tools, owner.text.template.tools
-    if form and (tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)):
+    uses_tools = tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)
+    if uses_tools and form and form.shows != "nothing":
         try:
             return await _rendered(native_turns(messages, form), {**variables, "tools": tools or None}, owner)
         except CallerError:

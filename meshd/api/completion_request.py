@@ -20,7 +20,7 @@ from meshd.api.tools import read_tools
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
 from meshd.inference.engine import MAX_TOP, Constraint
-from meshd.inference.text.detokenize import THINK, Reasoning
+from meshd.inference.text.detokenize import THINK
 from meshd.inference.text.grammar import answer_grammar
 from meshd.inference.text.text import Text
 from meshd.inference.text.tool_formats import HARMONY, HERMES
@@ -29,7 +29,7 @@ from meshd.inference.text.tool_parser import MessageParser
 COMPLETION_TOKENS: Final = 16
 MAX_N: Final = 128
 MAX_ANSWERS: Final = 1024  # prompts times n
-_TAIL_TOKENS: Final = 24  # enough for a reasoning tag and line breaks, in single bytes too
+_TAIL_TOKENS: Final = 32  # enough for a reasoning tag and line breaks, in single bytes too
 _SPARE_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
 
 
@@ -64,7 +64,7 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
     if use.forced or structure:
         content = None if use.forced else structure
         # A model that was not trained on tools repeats a forced call until its context ends.
-        parallel = use.parallel and template.tools is not None
+        parallel = use.parallel and template.tools is not None and form.shows != "nothing"
         grammar = await owner.text.grammar(
             answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
         )
@@ -73,10 +73,10 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
 
     def parser() -> MessageParser:
         opened = think is not None and not think[0]
-        reasoning = Reasoning(opened=opened, tags=template.think_tags) if template.thinks else None
-        return MessageParser(form, use.schemas, reasoning, parallel=use.parallel, structured=bool(grammar))
+        tags = template.think_tags if template.thinks else None
+        return MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
 
-    markup = bool(grammar or use.tools) or form == HARMONY or template.think_tags[0] != THINK
+    markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     wanted = _wanted(fields, owner, node, tenant, wish)
     return replace(wanted, parser=parser, markup=markup, stops=() if use.forced else wanted.stops)
 

@@ -33,7 +33,7 @@ from meshd.chain.request import Finished
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import Choice
 from meshd.inference.text.text import Text
-from meshd.inference.text.tool_parser import CallDelta, MessageDelta
+from meshd.inference.text.tool_parser import CallDelta, MessageDelta, joined
 from meshd.models.names import find_model, nearest_model
 
 
@@ -156,12 +156,12 @@ class _ChoiceWriter:
 
     async def whole(self) -> dict[str, Any]:
         text, tokens = await self._echo()
-        said = MessageDelta(text)
+        deltas = [MessageDelta(text)]
         async for piece in self._answer:
             if not self._wanted.prompt_only:
-                said.extend(self._parser.push(piece.text))
+                deltas.append(self._parser.push(piece.text))
                 tokens += self._without_end(piece.choices)
-        said.extend(self._parser.push("", last=True))
+        said = joined([*deltas, self._parser.push("", last=True)])
         choice = self._common(await self._logprobs.told(tokens) if self._logprobs else None, self._finish_reason())
         if not self._chat:
             return {**choice, "text": said.content}

@@ -10,7 +10,7 @@ from typing import Any, Final
 from meshd.api.fields import Fields, checked_text, read_json, shown
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.grammar import Subgrammar
-from meshd.inference.text.tool_parser import TOOL_NAME
+from meshd.inference.text.tool_formats import TOOL_NAME
 from meshd.links.codec import pack
 
 MAX_TOOLS: Final = 512

@@ -17,7 +17,8 @@ from meshd.cli.failure import tell
 from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
 from meshd.client.answer import Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
-from meshd.inference.text.detokenize import Reasoning
+from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
+from meshd.inference.text.tool_parser import MessageParser
 
 # The limits of every node, so exceeding one is a usage error (tests/cli/test_usage.py compares them).
 MAX_TOKENS: Final = 1_000_000
@@ -153,18 +154,17 @@ def reply(
 
 def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece, None, None]:
     """Print a leading ``<think>`` block dimly on stderr, and pass on the rest."""
-    reasoning, thinking = Reasoning(opened=False), False
+    parser, thinking = MessageParser(HERMES, {}, THINK_TAGS[0]), False
     with closing(answer) as pieces:
         for piece in pieces:
-            thought, text = reasoning.push(piece.text)
-            more, rest = reasoning.finish() if piece.final else ("", "")
-            if thought + more:
-                typer.secho(thought + more, dim=True, nl=False, err=True)
+            said = parser.push(piece.text, last=bool(piece.final))
+            if said.reasoning:
+                typer.secho(said.reasoning, dim=True, nl=False, err=True)
                 thinking = True
-            if thinking and (text or piece.final):
+            if thinking and (said.content or piece.final):
                 typer.echo("\n", err=True)
                 thinking = False
-            yield replace(piece, text=text + rest)
+            yield replace(piece, text=said.content)
 
 
 def _why_cut(answer: Mapping[str, Any], max_tokens: int) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.inference.text.detokenize import Detokenizer, Reasoning, StopStrings
+from meshd.inference.text.detokenize import Detokenizer, StopStrings
 
 CRAB = list("🦀".encode())
 
@@ -130,23 +130,3 @@ def test_stopped_says_which() -> None:
     assert d.stopped
     assert d.stop == "lo"
     assert d.finish() == ""
-
-
-@given(
-    st.lists(st.sampled_from(["<think>", "</think>", "<", "</th", "ink>", " ", "\n", "a", "b"]), max_size=12),
-    st.booleans(),
-)
-def test_reasoning_does_not_depend_on_the_division(parts: list[str], opened: bool) -> None:
-    def divided(pieces: list[str]) -> tuple[str, str]:
-        reasoning = Reasoning(opened=opened)
-        found = [*(reasoning.push(piece) for piece in pieces), reasoning.finish()]
-        return "".join(thought for thought, _ in found), "".join(text for _, text in found)
-
-    whole = "".join(parts)
-    thought, text = divided(parts)
-    assert (thought, text) == divided([whole]) == divided(list(whole))
-    if opened or whole.lstrip().startswith("<think>"):
-        block, _, rest = whole.lstrip().removeprefix("" if opened else "<think>").partition("</think>")
-        assert (thought, text) == (block.strip(), rest.lstrip())
-    else:
-        assert (thought, text) == ("", whole)

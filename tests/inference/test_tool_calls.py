@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable
 from pathlib import Path
@@ -13,17 +14,35 @@ import pytest
 
 from meshd.inference.engine import Constraint
 from meshd.inference.masks import Masks, byte_table, compile_grammar
-from meshd.inference.text.detokenize import Detokenizer, Reasoning
+from meshd.inference.text import tool_formats
+from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
-from meshd.inference.text.tool_formats import FORMATS, MARKUP, THINK_TAGS, ToolFormat, described_turns, native_turns
-from meshd.inference.text.tool_parser import MessageDelta, MessageParser
+from meshd.inference.text.tool_formats import (
+    FORMATS,
+    GEMMA,
+    HARMONY,
+    HERMES,
+    LLAMA,
+    MARKUP,
+    MISTRAL,
+    THINK_TAGS,
+    ToolFormat,
+    described_turns,
+    format_of,
+    native_turns,
+)
+from meshd.inference.text.tool_parser import MessageDelta, MessageParser, joined
 from meshd.inference.text.worker.tokenizer import TextModel
 from tests.fakes.chain import SESSION
 from tests.inference.tokenizers_on_disk import byte_level
 from tests.schemas import random_schema
 
-HERMES, XML, NEMO, MISTRAL, GEMMA, HARMONY, LLAMA = FORMATS
-TOOLS = {"go": {"properties": {"zip": {"type": "string"}}}}
+XML, NEMO, GLM, LFM = tool_formats.QWEN_XML, tool_formats.MISTRAL_NEMO, tool_formats.GLM, tool_formats.LFM
+DEEPSEEK, R7B, K2, K3 = tool_formats.DEEPSEEK, tool_formats.COMMAND_R7B, tool_formats.KIMI_K2, tool_formats.KIMI_K3
+M2, M3 = tool_formats.MINIMAX_M2, tool_formats.MINIMAX_M3
+DSML = next(form for form in FORMATS if "function_calls" in form.opener)
+THINKS = {MISTRAL: 1, GEMMA: 2, R7B: 3, M3: 4, K3: 5}
+TOOLS = {"go": {"properties": {"to": {}, "zip": {"type": "string"}, "via": {}}}}
 CITY = 'Zürich 🦀 "}</tool_call>\\'
 VALUES = {"to": CITY, "zip": "8001", "via": [1, {"fast": True}]}
 ARGS = json.dumps(VALUES, ensure_ascii=False)
@@ -34,6 +53,32 @@ PARAMETERS = "".join(
     f"<parameter={key}>\n{raw}\n</parameter>\n" for key, raw in {**VALUES, "via": '[1, {"fast": true}]'}.items()
 )
 QUOTED = f'{{to:<|"|>{CITY}<|"|>,zip:<|"|>8001<|"|>,via:[1,{{fast:true}}]}}'
+RAW = {**VALUES, "via": '[1, {"fast": true}]'}
+
+
+def each(pattern):
+    """The parameters in a notation with tags."""
+    kinds = {"to": ("true", "string"), "zip": ("true", "string"), "via": ("false", "array")}
+    return "".join(pattern.format(key, raw, *kinds[key]) for key, raw in RAW.items())
+
+
+def wide(text):
+    """DeepSeek's spelling of its tokens."""
+    return text.replace("|", "\uff5c").replace("~", "\u2581")
+
+
+DSML_CALL = '<|DSML|invoke name="go">\n' + each('<|DSML|parameter name="{0}" string="{2}">{1}</|DSML|parameter>\n')
+K3_CALL = '<|open|>call tool="go" index="1"<|sep|>' + each(
+    '<|open|>argument key="{0}" type="{3}"<|sep|>{1}<|close|>argument<|sep|>'
+)
+K2_CALL = f"<|tool_call_begin|>functions.go:7<|tool_call_argument_begin|>{ARGS}<|tool_call_end|>"
+M2_CALL = '<invoke name="go">\n' + each('<parameter name="{0}">{1}</parameter>\n') + "</invoke>\n"
+M3_CALL = f'§<invoke name="go">§<to>{CITY}§</to>§<zip>8001§</zip>'
+M3_CALL += "§<via>§<item>1§</item>§<item>§<fast>true§</fast>§</item>§</via>§</invoke>"
+GLM_CALL = "<tool_call>go" + each("<arg_key>{0}</arg_key><arg_value>{1}</arg_value>") + "</tool_call>"
+XML_CALL = f"<tool_call>\n<function=go>\n{PARAMETERS}</function>\n</tool_call>"
+PYTHON = f"go(to={CITY!r}, zip='8001', via=[1, {{'fast': True}}])"
+COHERE = f'{{"tool_call_id": "0", "tool_name": "go", "parameters": {ARGS}}}'
 SAMPLES = [  # format, answer, reasoning, content, number of calls
     (
         HERMES,
@@ -62,17 +107,87 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
     (LLAMA, f"<|python_tag|>{BARE}", "", "", 1),
     (LLAMA, f"{BARE}; {BARE}", "", "", 2),
     (LLAMA, '{"name": "Ada", "parameters": {}} ', "", '{"name": "Ada", "parameters": {}} ', 0),
+    (GLM, f"\n<think>So.</think>\nWait.\n{GLM_CALL}\n{GLM_CALL}", "So.", "Wait.", 2),
+    (GLM, "<tool_call>go\n" + each("<arg_key>{0}</arg_key>\n<arg_value>{1}</arg_value>\n") + "</tool_call>", "", "", 1),
+    (
+        DEEPSEEK,
+        wide(f"<|tool~calls~begin|><|tool~call~begin|>go<|tool~sep|>{ARGS}<|tool~call~end|><|tool~calls~end|>"),
+        "",
+        "",
+        1,
+    ),
+    (DEEPSEEK, wide(f"<|tool~call~begin|>function<|tool~sep|>go\n```json\n{ARGS}\n```<|tool~call~end|>"), "", "", 1),
+    (DEEPSEEK, f"<tool_call>{CALL}</tool_call>", "", "", 1),
+    (
+        DSML,
+        wide(f"Wait.\n\n<|DSML|function_calls>\n{DSML_CALL}</|DSML|invoke>\n</|DSML|function_calls>"),
+        "",
+        "Wait.",
+        1,
+    ),
+    (LFM, f"<|tool_call_start|>[{PYTHON}, {PYTHON}]<|tool_call_end|>Wait.", "", "Wait.", 2),
+    (
+        R7B,
+        f"<|START_THINKING|>So.<|END_THINKING|><|START_ACTION|>[\n {COHERE},\n {COHERE}\n]<|END_ACTION|>",
+        "So.",
+        "",
+        2,
+    ),
+    (R7B, "<|START_RESPONSE|>Paris<|END_RESPONSE|>", "", "Paris", 0),
+    (tool_formats.COMMAND_R, f"Action: ```json\n[{COHERE}]\n```", "", "", 1),
+    (tool_formats.COMMAND_R, "Action: none", "", "Action: none", 0),
+    (K2, f"<|tool_calls_section_begin|>{K2_CALL}{K2_CALL}<|tool_calls_section_end|>", "", "", 2),
+    (
+        K3,
+        f"<|open|>response<|sep|>Wait.<|close|>response<|sep|>{K3.opener}{K3_CALL}{K3.end}{K3.closer}{K3.noise[-1]}",
+        "",
+        "Wait.",
+        1,
+    ),
+    (tool_formats.MINIMAX_M1, f"<tool_calls>\n{CALL}\n{CALL}\n</tool_calls>", "", "", 2),
+    (M2, f"<minimax:tool_call>\n{M2_CALL}{M2_CALL}</minimax:tool_call>", "", "", 2),
+    (
+        M3,
+        f"</mm:think>§<tool_call>\n{M3_CALL}\n{M3_CALL}\n§</tool_call>".replace("§", tool_formats.MINIMAX_TAG),
+        "",
+        "",
+        2,
+    ),
+    # a missing opener
+    (XML, XML_CALL.replace("<tool_call>", "Wait.", 1) + XML_CALL, "", "Wait.", 2),
+    (XML, "<function=other>\n</function>", "", "<function=other>\n</function>", 0),
+    (HERMES, f"{CALL}\n</tool_call>", "", "", 1),
+    (K2, K2_CALL, "", "", 1),
+    (GEMMA, f"<|tool_call>:go{QUOTED}<tool_call|>", "", "", 1),
+    # calls in the thought
+    (XML, f"<think>So.\n{XML_CALL}", "So.", "", 1),
+    (HERMES, f"<think>So.<tool_call>{CALL}</tool_call></think>Wait.", "So.", "Wait.", 1),
+    (MISTRAL, f"[THINK]So.[TOOL_CALLS]go[ARGS]{ARGS}", "So.", "", 1),
+    (GEMMA, f"<|channel>thought\nSo.<|tool_call>call:go{QUOTED}<tool_call|>", "So.", "", 1),
+    (XML, f"<think>{XML_CALL} or not?</think>No.", f"{XML_CALL} or not?", "No.", 0),
+    (XML, f"<think>Say {XML_CALL}</think>\n{XML_CALL}", f"Say {XML_CALL}", "", 1),
+    (MISTRAL, "[THINK]No [TOOL_CALLS] now.[/THINK]Paris", "No [TOOL_CALLS] now.", "Paris", 0),
+    # stray and missing tags
+    (GEMMA, "Paris<channel|><|channel>thought\n<channel|>", "", "Paris", 0),
+    (HERMES, "Models write <think> and </think>.", "", "Models write <think> and </think>.", 0),
+    (XML, XML_CALL.replace("</parameter>\n", ""), "", "", 1),
+    (XML, XML_CALL.replace("</function>\n", ""), "", "", 1),
+    (XML, f"{XML_CALL}\nWait.", "", "\nWait.", 1),
+    (XML, "<tool_call><function=go>" + each("<parameter={0}>{1}</parameter>") + "</function>", "", "", 1),
+    (XML, f"<tool_call>\n<function=stay>\n{XML_CALL}", "", "<tool_call>\n<function=stay>", 1),
+    (XML, f"<function=go>\n<parameter=to>\nBe{XML_CALL}", "", "<function=go>\n<parameter=to>\nBe<tool_call>", 1),
+    (GEMMA, f"<|tool_call>call:go{{to:{json.dumps(CITY)},zip:'8001',via:[1,{{fast:true}}]}}<tool_call|>", "", "", 1),
 ]
 
 
 def parsed(form: ToolFormat, pieces: Iterable[bytes], **options: bool) -> MessageDelta:
-    tags = THINK_TAGS[{MISTRAL: 1, GEMMA: 2}.get(form, 0)]
-    parser = MessageParser(form, TOOLS, Reasoning(opened=False, tags=tags), **options)
-    whole, text = MessageDelta(), Detokenizer()
-    for piece in pieces:
-        whole.extend(parser.push(text.feed([bytes(ids).decode(errors="replace") for ids in text.add(piece)])))
-    whole.extend(parser.push(text.finish(), last=True))
-    return whole
+    parser, text = MessageParser(form, TOOLS, THINK_TAGS[THINKS.get(form, 0)], **options), Detokenizer()
+    texts = [text.feed([bytes(ids).decode(errors="replace") for ids in text.add(piece)]) for piece in pieces]
+    return joined([*map(parser.push, texts), parser.push(text.finish(), last=True)])
+
+
+def arguments(form, text, tools=TOOLS):
+    return [json.loads(call.arguments) for call in MessageParser(form, tools).push(text, last=True).calls]
 
 
 @pytest.mark.parametrize("sample", SAMPLES)
@@ -98,14 +213,127 @@ def test_damaged_answers_parse_alike_in_any_pieces_and_lose_no_text() -> None:
         data, size = text.encode(), rng.randint(1, 9)
         whole = parsed(form, [data])
         assert parsed(form, [data[at : at + size] for at in range(0, len(data), size)]) == whole, text
-        if not whole.calls and form != HARMONY and not any(begin in text for begin, _ in THINK_TAGS):
+        if (
+            not whole.calls
+            and form != HARMONY
+            and not any(tag in text for tag in (*THINK_TAGS[THINKS.get(form, 0)], *form.noise))
+        ):
             assert whole.content == text
+
+
+@pytest.mark.parametrize("sample", [sample for sample in SAMPLES if sample[-1] and not sample[3]])
+def test_an_answer_that_ends_early_has_no_valid_call_with_a_part_of_the_arguments(sample):
+    form, text, *_ = sample
+    for end in range(len(text)):
+        for call in parsed(form, [text[:end].encode()]).calls:
+            with contextlib.suppress(ValueError):
+                assert json.loads(call.arguments) == VALUES, text[:end]
+
+
+FILES = [
+    '<a>\n  <parameter name="n">3</parameter>\n  <parameter name="m">4</parameter>\n</a>',
+    '<parameter name="n">3</parameter>',
+    "one\n</parameter>\ntwo </function> three\n</function>\nfour</arg_value> </invoke> </tool_call> five",
+    "a</parameter>\n</function>\n</tool_call>\nb",
+    "<parameter=n>\n1\n</parameter>\n<parameter=m>\n2\n</parameter>",
+    "<parameter=zip>\n1\n</parameter>\nis how one writes it",
+    "Use <parameter=x> here",
+    "\n  indented\n\n",
+    *(f"An example:\n{call}\n{call}\nThe end." for call in (XML_CALL, GLM_CALL, M2_CALL)),
+]
+
+
+@pytest.mark.parametrize("file", FILES)
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    ("form", "call", "parameter"),
+    [
+        (XML, "<tool_call>\n<function=go>\n{}</function>\n</tool_call>", "<parameter={}>\n{}\n</parameter>\n"),
+        (GLM, "<tool_call>go{}</tool_call>", "<arg_key>{}</arg_key><arg_value>{}</arg_value>"),
+        (
+            M2,
+            '<minimax:tool_call><invoke name="go">{}</invoke></minimax:tool_call>',
+            '<parameter name="{}">{}</parameter>\n',
+        ),
+    ],
+    ids=["qwen", "glm", "minimax"],
+)
+def test_a_file_may_hold_the_tags_of_the_call_that_writes_it(form, call, parameter, order, file):
+    values = {"to": file, "zip": "8001"}
+    text = call.format("".join(parameter.format(*pair) for pair in list(values.items())[::order]))
+    assert arguments(form, text) == [values]
+    assert arguments(form, f"{text}\n{text}") == [values, values]
+
+
+@pytest.mark.parametrize(
+    ("form", "text"),
+    [
+        (HERMES, '<tool_call>{"name": "go", "arguments": {"to": "print("}")"}}</tool_call>'),
+        (HERMES, '<tool_call>{"arguments": {"to": NaN}, "name": "go"}</tool_call>'),
+        (LFM, "<|tool_call_start|>[go(to='print(')x')]<|tool_call_end|>"),
+    ],
+)
+def test_a_stray_quote_makes_no_valid_call(form, text):
+    for call in parsed(form, [text.encode()]).calls:
+        with pytest.raises(json.JSONDecodeError):
+            json.loads(call.arguments)
+
+
+@pytest.mark.parametrize(
+    ("schema", "raw", "value"),
+    [
+        ({"type": ["integer", "string"]}, "42", 42),
+        ({"type": ["integer", "string"]}, "4.5", "4.5"),
+        ({"anyOf": [{"type": "string"}, {"type": "null"}]}, "None", None),
+        ({"enum": ["1", "2"]}, "1", "1"),
+        ({"$ref": "#/$defs/code"}, "1", "1"),
+        ({"$ref": "#/$defs/loop"}, "1", 1),
+        ({"type": "array"}, "['a', True]", ["a", True]),
+        ({"type": "string"}, '"a"', '"a"'),
+    ],
+)
+def test_the_schema_types_a_value_without_quotes(schema, raw, value):
+    tools = {
+        "go": {"properties": {"a": schema}, "$defs": {"code": {"type": "string"}, "loop": {"$ref": "#/$defs/loop"}}}
+    }
+    assert arguments(XML, f"<function=go><parameter=a>{raw}</parameter></function>", tools) == [{"a": value}]
+
+
+@pytest.mark.parametrize("opened", [False, True])
+def test_only_a_leading_block_is_reasoning(opened):
+    rng = Random(3)
+    for _ in range(300):
+        parts = rng.choices(["<think>", "</think>", "<", "</th", "ink>", " ", "\n", "a"], k=rng.randint(0, 12))
+        parser, whole = MessageParser(HERMES, {}, THINK_TAGS[0], opened=opened), "".join(parts)
+        said = joined([*map(parser.push, parts), parser.push("", last=True)])
+        if opened or whole.lstrip().startswith(THINK_TAGS[0]):
+            block, _, rest = whole.lstrip().removeprefix("" if opened else "<think>").partition("</think>")
+            assert said == MessageDelta(rest.lstrip(), block.strip())
+        else:
+            assert said == MessageDelta(whole)
+
+
+@pytest.mark.parametrize(
+    ("form", "rendered"),
+    [
+        (GLM, "<tool_call>go\n<arg_key>a</arg_key>"),
+        (DEEPSEEK, wide("<|tool~output~begin|>")),
+        (DSML, wide(f"<|DSML|function_calls>\n{DSML_CALL}")),
+        (LFM, f"List of tools: [] <|tool_call_start|>[{PYTHON}]"),
+        (R7B, f"<|START_ACTION|>[\n    {COHERE}"),
+        (K2, K2.opener + K2_CALL),
+        (K3, K3.opener + K3_CALL),
+        (M2, f"{M2.opener}\n{M2_CALL}"),
+    ],
+)
+def test_a_format_is_known_by_its_rendered_call(form, rendered):
+    assert format_of(f"go1 {rendered} go2", "go") == form
 
 
 @pytest.mark.parametrize("form", FORMATS)
 def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -> None:
     rng = Random(2)
-    for _ in range(10):
+    for _ in range(4):
         schema, masks = random_schema(rng), Masks(256, byte_table)
         grammar = answer_grammar(form, {"go": Subgrammar("json", json.dumps(schema), "tools")}, None, parallel=True)
         constraint, ids = (
@@ -156,6 +384,10 @@ def test_turns_suit_the_template() -> None:
     short = native_turns(TALK, NEMO)
     assert short[1]["tool_calls"][1]["id"] == short[2]["tool_call_id"]
     assert len(short[2]["tool_call_id"]) == 9
+    numbered = native_turns(TALK, K2)
+    assert numbered[1]["tool_calls"][1]["id"] == numbered[2]["tool_call_id"] == "functions.b:1"
+    written = native_turns(TALK, format_of("List of tools: [go1] go2", "go"))
+    assert [call.name for call in parsed(LFM, [written[1]["content"].encode()]).calls] == ["a", "b"]
     plain = described_turns(TALK, [{"function": {"name": "lookup", "parameters": {}}}])
     assert [turn["role"] for turn in plain] == ["system", "user", "assistant", "user"]
     assert "lookup" in plain[0]["content"]

@@ -1,4 +1,4 @@
-"""From token ids to the text a client may see: incremental detokenising, stop strings and reasoning blocks, pure.
+"""From token ids to the text a client may see: incremental detokenising and stop strings, pure.
 
 Decoding token by token is wrong: one character may take several tokens, and some decoders look at a token's neighbours. So the
 difference of two decodes over a small suffix of the ids is taken, and a trailing U+FFFD is held back while its character can
@@ -13,7 +13,7 @@ that could be the beginning of a stop string is held back; nothing after a stop 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Final
 
 HELD = 3
 """Trailing U+FFFD held back. Byte-level decoders show an incomplete character as one of them; decoders with byte fallback
@@ -137,52 +137,3 @@ class Detokenizer:
             return ""
         self._shown = text
         return text[len(shown) :]
-
-
-class Reasoning:
-    """Streaming parser that separates a leading ``<think>`` block (reasoning) from the answer's text.
-
-    ``opened``: the prompt ended in ``<think>``, so the answer starts inside the block. Whitespace around the block and at its
-    edges is dropped.
-    """
-
-    def __init__(self, *, opened: bool, tags: tuple[str, str] = (THINK, THINK_END)) -> None:
-        self._begin, self._end = tags
-        self._at: Literal["start", "block", "gap", "text"] = "block" if opened else "start"
-        self._held = ""
-        self._shown = False  # part of the block was returned
-
-    def push(self, text: str) -> tuple[str, str]:
-        """New reasoning and new text that are safe to show now."""
-        self._held += text
-        thought = rest = ""
-        if self._at == "start":
-            begin = self._held.lstrip()
-            if len(begin) < len(self._begin) and self._begin.startswith(begin):
-                return "", ""
-            self._at = "block" if begin.startswith(self._begin) else "text"
-            self._held = begin[len(self._begin) :] if self._at == "block" else self._held
-        if self._at == "block":
-            thought = self._thought()
-        if self._at == "gap":
-            self._held = self._held.lstrip()
-            self._at = "text" if self._held else "gap"
-        if self._at == "text":
-            rest, self._held = self._held, ""
-        return thought, rest
-
-    def finish(self) -> tuple[str, str]:
-        """Flush the held text at the end of the answer."""
-        held, self._held = self._held, ""
-        return (held.rstrip(), "") if self._at == "block" else ("", held)
-
-    def _thought(self) -> str:
-        held = self._held if self._shown else self._held.lstrip()
-        thought, end, rest = held.partition(self._end)
-        if end:
-            self._at, self._held = "gap", rest
-            return thought.rstrip()
-        safe = held[: len(held) - overlap(held, self._end)].rstrip()
-        self._held = held[len(safe) :]
-        self._shown = self._shown or bool(safe)
-        return safe

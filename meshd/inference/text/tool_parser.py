@@ -1,29 +1,24 @@
 """The streaming parser that splits an answer into content, reasoning and tool calls. Pure.
 
-It is a recursive descent of generators, which yield while they lack text. So the division into pieces cannot change the result.
-JSON arguments are passed on as they arrive; other notations are converted when the call is complete. Markup that turns out to be
-no call is returned as content. No text makes the parser raise.
+It is a recursive descent over a `Scanner`, so the division into pieces cannot change the result, and its time is linear in the
+text. JSON arguments are passed on as they arrive; other notations are converted when the answer ends. Markup that turns out to be
+no call is returned as text. No text makes the parser raise.
 """
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from itertools import groupby
+from typing import Any, Final
 
-from meshd.inference.text.detokenize import Reasoning, overlap
-from meshd.inference.text.tool_formats import GEMMA_QUOTE, HARMONY, LLAMA, ToolFormat
+from meshd.inference.text.scanner import Parse, Scanner, Sink
+from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
+from meshd.inference.text.tool_formats import HARMONY, HERMES, LLAMA, THINK_TAGS, TOOL_NAME, ToolFormat
 
-TOOL_NAME: Final = re.compile(r"[\w.:/-]{1,128}")
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
-_PARAMETER: Final = re.compile(r"<parameter=([^<>]*)>\n?(.*?)\n?(?:</parameter>|\Z)", re.DOTALL)
-_BARE_KEY: Final = re.compile(r"(?<=[{,])([^{}\[\],:\"]+):")
-
-_T = TypeVar("_T")
-_Parse = Generator[None, None, _T]
-_Sink = Callable[[str], object]
+_BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
 
 
 @dataclass(slots=True)
@@ -46,277 +41,246 @@ class MessageDelta:
     def __bool__(self) -> bool:
         return bool(self.content or self.reasoning or self.calls)
 
-    def extend(self, more: MessageDelta) -> None:
-        """Append the next piece."""
-        self.content += more.content
-        self.reasoning += more.reasoning
-        for call in more.calls:
-            if call.name:
-                self.calls.append(call)
-            else:
-                self.calls[-1].arguments += call.arguments
+
+def joined(deltas: Iterable[MessageDelta]) -> MessageDelta:
+    """Consecutive deltas as one."""
+    parts = list(deltas)
+    calls = _merged(call for part in parts for call in part.calls)
+    return MessageDelta("".join(part.content for part in parts), "".join(part.reasoning for part in parts), calls)
 
 
-class _Scanner:
-    """Text that is still arriving. ``taken`` collects what is consumed."""
+def _merged(pieces: Iterable[CallDelta]) -> list[CallDelta]:
+    calls = (list(run) for _, run in groupby(pieces, key=lambda piece: piece.index))
+    return [CallDelta(call[0].index, call[0].name, "".join(piece.arguments for piece in call)) for call in calls]
 
-    def __init__(self) -> None:
-        self.text = ""
-        self.ended = False
-        self.taken: list[str] = []
 
-    def take(self, count: int) -> str:
-        self.taken.append(self.text[:count])
-        self.text = self.text[count:]
-        return self.taken[-1]
+class _Trimmed:
+    """A sink that holds back whitespace until text follows. With ``strip``, whitespace before the first text is dropped."""
 
-    def sees(self, literal: str) -> _Parse[bool]:
-        """Whether ``literal`` comes next, after whitespace."""
-        while len(ahead := self.text.lstrip()) < len(literal) and literal.startswith(ahead) and not self.ended:
-            yield
-        return ahead.startswith(literal)
+    def __init__(self, sink: Sink, *, strip: bool) -> None:
+        self._sink = sink
+        self._strip = strip
+        self._space: list[str] = []
 
-    def accept(self, literal: str) -> _Parse[bool]:
-        """Consume ``literal`` if it comes next."""
-        if found := (yield from self.sees(literal)):
-            self.take(self.text.index(literal) + len(literal))
-        return found
+    def __call__(self, text: str) -> None:
+        text = text.lstrip() if self._strip else text
+        if shown := text.rstrip():
+            self.flush()
+            self._sink(shown)
+            self._strip = False
+        self._space.append(text[len(shown) :])
 
-    def until(self, sink: _Sink, *marks: str) -> _Parse[str]:
-        """Pass on the text before the first mark, then consume and return that mark; "" at the end of the answer."""
-        while not (found := [(at, mark) for mark in marks if (at := self.text.find(mark)) >= 0]):
-            held = 0 if self.ended else max((overlap(self.text, mark) for mark in marks), default=0)
-            sink(self.take(len(self.text) - held))
-            if self.ended:
-                return ""
-            yield
-        at, mark = min(found)
-        sink(self.take(at))
-        return self.take(len(mark))
-
-    def before(self, *marks: str) -> _Parse[tuple[str, str]]:
-        """Return the text before the first mark, and that mark."""
-        parts: list[str] = []
-        mark = yield from self.until(parts.append, *marks)
-        return "".join(parts), mark
-
-    def json(self, sink: _Sink) -> _Parse[None]:
-        """Pass on one JSON value, found by its quotes and brackets. A tag outside of strings ends an unclosed one."""
-        yield from self.sees("{")
-        self.take(len(self.text) - len(self.text.lstrip()))
-        depth, quoted, escaped = 0, False, False
-        while self.text or not self.ended:
-            for at, char in enumerate(self.text):
-                if quoted:
-                    quoted, escaped = escaped or char != '"', not escaped and char == "\\"
-                elif char == "<" or (depth == 0 and char in ",}]"):
-                    sink(self.take(at))
-                    return
-                else:
-                    quoted = char == '"'
-                    depth += (char in "{[") - (char in "}]")
-                if depth == 0 and not quoted and char in '"}]':
-                    sink(self.take(at + 1))
-                    return
-            sink(self.take(len(self.text)))
-            if not self.ended:
-                yield
-
-    def value(self) -> _Parse[Any]:
-        """Return one JSON value; None if it is damaged."""
-        parts: list[str] = []
-        yield from self.json(parts.append)
-        return _loads("".join(parts), None)
+    def flush(self) -> None:
+        self._sink("".join(self._space))
+        self._space = []
 
 
 class MessageParser:
     """Parses one answer. ``tools`` maps names to the schemas of their arguments.
 
-    Without ``parallel``, calls after the first are dropped. A ``structured`` answer is either calls or content, so markup inside
-    its content is text.
+    ``think`` are the tags of the model's reasoning. If the prompt has ``opened`` it, the answer begins inside. Without
+    ``parallel``, calls after the first are dropped. A ``structured`` answer is either calls or content, so markup inside its
+    content is text.
     """
 
-    def __init__(
+    def __init__(  # three are options
         self,
         form: ToolFormat,
-        tools: Mapping[str, Mapping[str, Any]],
-        reasoning: Reasoning | None = None,
+        tools: Schemas,
+        think: tuple[str, str] | None = None,
         *,
+        opened: bool = False,
         parallel: bool = True,
         structured: bool = False,
     ) -> None:
         self.calls = 0
         self._form = form
         self._tools = tools
-        self._reasoning = reasoning
+        self._think = think or ("", "")
         self._parallel = parallel
         self._structured = structured
-        self._in = _Scanner()
-        self._out = MessageDelta()
-        self._space = ""  # held back: whitespace before a call is no content
-        self._steps = self._channels() if form == HARMONY else self._answer()
+        forms = (HERMES, form) if form.shows == "nothing" else (form,)  # the prompt teaches Hermes' format then
+        self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
+        self._in = Scanner()
+        self._content: list[str] = []
+        self._reasoning: list[str] = []
+        self._pieces: list[CallDelta] = []
+        self._drafting = False  # calls are held back: they may turn out to be part of a thought
+        self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
         """Take more text. The ``last`` piece releases all that was held back."""
-        out = self._out = MessageDelta()
-        if self._reasoning is not None:
-            thought, text = self._reasoning.push(text)
-            more, rest = self._reasoning.finish() if last else ("", "")
-            out.reasoning, text = thought + more, text + rest
-        self._in.text += text
-        self._in.ended = last
+        self._in.feed(text, last=last)
         next(self._steps, None)
-        if not self._parallel:
-            out.calls = [call for call in out.calls if call.index == 0]
+        out = MessageDelta("".join(self._content), "".join(self._reasoning))
+        self._content.clear()
+        self._reasoning.clear()
+        if self._pieces and not self._drafting:
+            out.calls = [call for call in _merged(self._pieces) if self._parallel or call.index == 0]
+            self._pieces = []
         return out
 
-    # --- output -------------------------------------------------------------------------------------------------------
-
-    def _content(self, text: str) -> None:
-        self._out.content += text
-
-    def _prose(self, text: str) -> None:
-        text = self._space + text
-        self._content(text.rstrip())
-        self._space = text[len(text.rstrip()) :]
-
-    def _thought(self, text: str) -> None:
-        self._out.reasoning += text
-
     def _begin(self, name: str, arguments: str = "") -> None:
-        self._out.calls.append(CallDelta(self.calls, name, arguments))
+        self._pieces.append(CallDelta(self.calls, name, arguments))
         self.calls += 1
 
     def _arguments(self, text: str) -> None:
-        if self._out.calls:
-            self._out.calls[-1].arguments += text
-        elif text:
-            self._out.calls.append(CallDelta(self.calls - 1, arguments=text))
+        if text:
+            self._pieces.append(CallDelta(self.calls - 1, arguments=text))
 
-    # --- notations ----------------------------------------------------------------------------------------------------
+    # --- reasoning and content ----------------------------------------------------------------------------------------
 
-    def _answer(self) -> _Parse[None]:
-        scan, opener = self._in, self._form.opener
-        if self._tools and self._form == LLAMA and (yield from scan.sees("{")):
-            yield from self._block("")
-        if self._tools and (not self._structured or (yield from scan.sees(opener))):
-            while (yield from scan.until(self._prose, opener)):
-                yield from self._block(opener)
-        self._content("" if self.calls else self._space)
-        yield from scan.until(self._content)
+    def _answer(self, *, opened: bool) -> Parse[None]:
+        scan, (begin, end) = self._in, self._think
+        if opened or (yield from scan.accept(begin)):
+            yield from self._thought()
+        elif (yield from scan.accept(end)):
+            yield from self._skip_space()
+        prose = _Trimmed(self._content.append, strip=False)
+        bare_json = self._form == LLAMA or (self._form == HERMES and not self._structured)
+        if self._tools and bare_json and (yield from scan.sees("{")):
+            yield from self._block(self._form, "", prose)
+        if not self._structured or (self._openers and (yield from scan.sees(*self._openers))):
+            yield from self._prose(prose if self._tools else self._content.append)
+        if not self.calls:
+            prose.flush()
+        yield from scan.until(self._content.append)
 
-    def _block(self, opener: str) -> _Parse[None]:
-        """The calls after an opener."""
+    def _skip_space(self) -> Parse[None]:
+        yield from self._in.peek()
+        self._in.take(self._in.at)
+
+    def _prose(self, sink: Sink) -> Parse[None]:
+        """Content and calls. Models also write about ``<think>``; the other families' tags are markup wherever they stand."""
+        scan, tags = self._in, () if self._think == THINK_TAGS[0] else self._think
+        while mark := (yield from scan.until(sink, *self._openers, *tags, *self._form.noise)):
+            if mark in self._openers:
+                yield from self._block(self._openers[mark], mark, sink)
+            elif (yield from scan.accept(mark)) == self._think[0]:
+                yield from self._thought()
+
+    def _thought(self) -> Parse[None]:
+        """A block of reasoning. Models forget to close it before they call a tool, and they also draft calls in it.
+
+        Calls are drafts if the block is closed after more reasoning, or if it is closed and calls follow at once.
+        """
+        scan, thought, before = self._in, _Trimmed(self._reasoning.append, strip=True), self.calls
+        ends = (self._think[1], *(() if self._structured else self._form.noise))
+        marks = (*ends, *(() if self._structured else self._openers))
+        written: list[str] = []  # everything from the first call on
+        between: list[str] = []  # the same without the calls
+        kept, self._drafting, after = len(self._pieces), True, ""
+        mark = yield from scan.until(thought, *marks)
+        while mark in self._openers:
+            yield from self._block(self._openers[mark], mark, between.append if self.calls > before else thought)
+            if self.calls == before:
+                mark = yield from scan.until(thought, *marks)
+                continue
+            after, mark = yield from scan.before(*marks)
+            written += scan.taken
+            between.append(after)
+        yield from scan.accept(mark)
+        if written and mark and (after.strip() or (yield from scan.sees(*self._openers))):
+            self.calls, self._pieces, between = before, self._pieces[:kept], written
+        self._drafting = False
+        thought("".join(between))
+        yield from self._skip_space()
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def _block(self, form: ToolFormat, mark: str, sink: Sink) -> Parse[None]:
+        """The calls that begin at ``mark``. What is no call goes to ``sink``. Without the opener, only known names count."""
+        scan, before, marked = self._in, self.calls, mark == form.opener
+        scan.taken = []
+        fenced = listed = ""
+        if marked:
+            yield from scan.accept(mark)
+            fenced = yield from scan.accept("```json")
+            listed = yield from scan.accept("[")
+        settled = 0  # how much of ``taken`` belongs to calls
+        while (yield from self._call(form, marked=marked)):
+            yield from scan.accept("," if listed else ";")
+            settled = len(scan.taken)
+            if (yield from scan.sees(form.closer, form.opener, listed and "]")):
+                break
+        if not scan.taken:
+            yield from scan.accept(mark)
+        if self.calls > before and settled == len(scan.taken):
+            yield from scan.accept(listed and "]")
+            yield from scan.accept(fenced and "```")
+            if not (yield from scan.accept(form.closer)) and scan.ended:
+                yield from self._cut_tag(form.closer)
+        elif not (self._structured and marked):  # under a grammar, it is a call that was cut off
+            sink("".join(scan.taken[settled:]))
+
+    def _cut_tag(self, tag: str) -> Parse[None]:
+        """Consume the beginning of ``tag``, if the answer ends inside it."""
+        if tag.startswith(ahead := (yield from self._in.peek(len(tag) + 1))):
+            self._in.take(self._in.at + len(ahead))
+
+    def _call(self, form: ToolFormat, *, marked: bool) -> Parse[bool]:
         scan, before = self._in, self.calls
-        scan.taken = [opener]
-        listed = yield from scan.accept("[")
-        if (yield from scan.sees("{")):
-            while (yield from scan.accept("{")):
-                yield from self._json_call(marked=bool(opener))
-                yield from scan.accept("," if listed else ";")
-            yield from scan.accept("]")
-        elif (yield from scan.accept("<function=")):
-            yield from self._xml_call()
-        elif (yield from scan.accept("call:")):
-            yield from self._gemma_call()
-        elif not self._form.closer:
-            yield from self._mistral_call()
-        if self.calls > before:
-            closed = yield from scan.accept(self._form.closer)
-            if not closed and self._form.closer.startswith(scan.text.lstrip()):  # the answer ends inside the tag
-                scan.take(len(scan.text))
-        elif not (self._structured and opener):  # under a grammar, it is a call that was cut off
-            self._prose("".join(scan.taken))
+        if (yield from scan.accept("{")):
+            yield from self._json_call(form, marked=marked)
+        elif form.header and (header := (yield from scan.match(form.header))):
+            name = header["name"]
+            if form.notation == "json" or ((yield from scan.sees("{")) and (self._structured or form.parameter)):
+                self._begin(name)
+                yield from scan.json(self._arguments)
+                yield from scan.accept(form.end and "```")
+                yield from scan.accept(form.end)
+            elif marked or name in self._tools:
+                yield from scan.rest()
+                arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
+                scan.take(end)
+                if arguments is not None:
+                    self._begin(name, dumps(arguments))
+        return self.calls > before
 
-    def _json_call(self, *, marked: bool) -> _Parse[None]:
+    def _json_call(self, form: ToolFormat, *, marked: bool) -> Parse[None]:
         """``{"name": …, "arguments": …}`` in any order. Without an opener, it needs arguments and a known name."""
         scan, name, arguments, begun = self._in, "", None, False
         while (yield from scan.sees('"')):
-            key = yield from scan.value()
+            key = yield from self._value()
             yield from scan.accept(":")
             if key not in ("arguments", "parameters") or begun:
-                value = yield from scan.value()
-                if key == "name" and isinstance(value, str) and TOOL_NAME.fullmatch(value):
+                value = yield from self._value()
+                if key in ("name", "tool_name") and isinstance(value, str) and TOOL_NAME.fullmatch(value):
                     name = value if marked or value in self._tools else ""
             elif name and (yield from scan.sees("{")):
                 begun = True
                 self._begin(name)
                 yield from scan.json(self._arguments)
+                if (yield from scan.peek()) not in ("", ",", "}", "]", "<"):
+                    # A bare quote ended them early. With the rest they are invalid, where they would have been cut.
+                    yield from scan.until(self._arguments, form.closer, form.opener)
             else:
-                arguments = yield from scan.value()
+                arguments = yield from self._value(damaged=...)
             yield from scan.accept(",")
         if (yield from scan.accept("}")) and name and not begun and (marked or arguments is not None):
-            self._begin(name, _dumps((_loads(arguments, arguments) if isinstance(arguments, str) else arguments) or {}))
+            arguments = loads(arguments or "{}", ...) if isinstance(arguments, str) else arguments
+            if arguments is not ...:
+                self._begin(name, dumps(arguments or {}))
 
-    def _mistral_call(self) -> _Parse[None]:
-        """``name[CALL_ID]id[ARGS]{…}``, with or without the id."""
-        head, mark = yield from self._in.before("[ARGS]")
-        name = head.partition("[CALL_ID]")[0].strip()
-        if mark and TOOL_NAME.fullmatch(name):
-            self._begin(name)
-            yield from self._in.json(self._arguments)
+    def _value(self, damaged: object = None) -> Parse[Any]:
+        parts: list[str] = []
+        yield from self._in.json(parts.append)
+        return loads("".join(parts), damaged)
 
-    def _xml_call(self) -> _Parse[None]:
-        """``<function=name><parameter=key>value</parameter></function>``. The schema decides which values are strings."""
-        text, mark = yield from self._in.before("</function>")
-        name, _, body = text.partition(">")
-        if mark and TOOL_NAME.fullmatch(name):
-            declared = self._tools.get(name, {}).get("properties", {})
-            self._begin(name, _dumps({key: _typed(raw, declared.get(key)) for key, raw in _PARAMETER.findall(body)}))
-
-    def _gemma_call(self) -> _Parse[None]:
-        """``call:name{key:<|"|>text<|"|>}``, or JSON where a grammar forced the call."""
-        scan = self._in
-        name, mark = yield from scan.before("{")
-        if not mark or not TOOL_NAME.fullmatch(name):
-            return
-        if (yield from scan.sees('"')):
-            self._begin(name)
-            scan.text = "{" + scan.text
-            yield from scan.json(self._arguments)
-            return
-        text, mark = yield from scan.before("<tool_call|>")
-        converted = "".join(
-            _dumps(part) if at % 2 else _BARE_KEY.sub(lambda key: _dumps(key[1].strip()) + ":", part)
-            for at, part in enumerate(("{" + text).split(GEMMA_QUOTE))
-        )
-        if (arguments := _loads(converted, None)) is not None:
-            self._begin(name, _dumps(arguments))
-
-    def _channels(self) -> _Parse[None]:
+    def _channels(self) -> Parse[None]:
         """Harmony: each message has a header that names its channel, and the recipient of a call."""
         scan = self._in
         while True:
             header, mark = yield from scan.before("<|message|>")
-            if not mark:
-                self._content("" if "<|" in header else header)
+            if not (yield from scan.accept(mark)):
+                self._content.append("" if "<|" in header else header)
                 return
             if self._tools and (recipient := _RECIPIENT.search(header)):
                 self._begin(recipient[1])
                 yield from scan.json(self._arguments)
+            elif _BUILT_IN.search(header):  # code for a tool that nobody has offered is no answer
+                yield from scan.before("<|end|>")
             elif "analysis" in header:
-                yield from scan.until(self._thought, "<|end|>")
+                yield from scan.until(self._reasoning.append, "<|end|>")
             else:
-                yield from scan.until(self._content, *(() if self._structured else ("<|end|>",)))
-
-
-def _typed(raw: str, schema: object) -> object:
-    """The value of a parameter that was written without quotes."""
-    options = schema.get("anyOf", [schema]) if isinstance(schema, dict) else []
-    types = str([each.get("type") for each in options if isinstance(each, dict)] if isinstance(options, list) else [])
-    value = _loads({"True": "true", "False": "false", "None": "null"}.get(raw, raw), raw)
-    return raw if "string" in types and not (value is None and "null" in types) else value
-
-
-def _loads(text: str, default: object) -> Any:
-    """The value of JSON text, if it can be written as JSON in UTF-8 again."""
-    try:
-        value = json.loads(text, strict=False)
-        _dumps([value]).encode()
-    except (ValueError, RecursionError):
-        return default
-    return value
-
-
-def _dumps(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, allow_nan=False)
+                yield from scan.until(self._content.append, *(() if self._structured else ("<|end|>",)))

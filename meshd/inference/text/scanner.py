@@ -1,0 +1,144 @@
+"""A scanner over text that is still arriving. Pure.
+
+Its methods are generators, which yield while they lack text. So the division into pieces cannot change what they find. It looks
+at most `WINDOW` characters ahead, which keeps the time linear in the text.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Generator
+from typing import Final, TypeVar
+
+WINDOW: Final = 320  # holds the longest tool name with its markup
+_SPACE: Final = re.compile(r"\s*")
+_JSON_SIGN: Final = re.compile(r'["\\<{}\[\],]')
+
+_T = TypeVar("_T")
+Parse = Generator[None, None, _T]
+Sink = Callable[[str], object]
+
+
+class Scanner:
+    """What has arrived and is not consumed is ``text[at:]``. ``taken`` collects what is consumed."""
+
+    def __init__(self) -> None:
+        self.text = ""
+        self.at = 0
+        self.ended = False
+        self.taken: list[str] = []
+        self._space: list[str] = []  # whitespace that was looked past, but is not consumed
+
+    def feed(self, text: str, *, last: bool) -> None:
+        """Add a piece."""
+        self.text, self.at, self.ended = self.text[self.at :] + text, 0, last
+
+    def take(self, end: int) -> str:
+        """Consume and return the text before the index ``end``."""
+        self.taken.append("".join(self._space) + self.text[self.at : end])
+        self._space, self.at = [], end
+        return self.taken[-1]
+
+    def peek(self, count: int = 1) -> Parse[str]:
+        """The next characters after whitespace; fewer only at the end."""
+        while True:
+            if (space := _SPACE.match(self.text, self.at)) and space[0]:
+                self._space.append(space[0])
+                self.at = space.end()
+            if self.ended or len(self.text) - self.at >= count:
+                return self.text[self.at : self.at + count]
+            yield
+
+    def sees(self, *literals: str) -> Parse[str]:
+        """The first of the ``literals`` that comes next, after whitespace; else ""."""
+        for literal in filter(None, literals):
+            yield from self.peek()
+            while (ahead := self.text[self.at : self.at + len(literal)]) != literal:
+                if self.ended or not literal.startswith(ahead):
+                    break
+                yield
+            else:
+                return literal
+        return ""
+
+    def accept(self, *literals: str) -> Parse[str]:
+        """`sees`, and consume it."""
+        if found := (yield from self.sees(*literals)):
+            self.take(self.at + len(found))
+        return found
+
+    def match(self, pattern: str) -> Parse[re.Match[str] | None]:
+        """Consume a match that comes next, after whitespace. More text must not be able to change a match of ``pattern``."""
+        yield from self.peek()
+        while not (found := re.compile(pattern).match(self.text, self.at, self.at + WINDOW)):
+            if self.ended or len(self.text) - self.at >= WINDOW:
+                return None
+            yield
+        self.take(found.end())
+        return found
+
+    def until(self, sink: Sink, *marks: str) -> Parse[str]:
+        """Pass on the text before the first mark, and return that mark without consuming it; "" at the end."""
+        whole, begun, longest = _patterns(marks)
+        while True:
+            found, size = whole.search(self.text, self.at), len(self.text)
+            held = None if self.ended else begun.search(self.text, max(self.at, size - longest))
+            if found and not (held and held.start() <= found.start()):
+                sink(self.take(found.start()))
+                return found[0]
+            sink(self.take(held.start() if held else size))
+            if self.ended:
+                return ""
+            yield
+
+    def before(self, *marks: str) -> Parse[tuple[str, str]]:
+        """Return the text before the first mark, and that mark, which is not consumed."""
+        parts: list[str] = []
+        mark = yield from self.until(parts.append, *marks)
+        return "".join(parts), mark
+
+    def rest(self) -> Parse[None]:
+        """Wait for the end, so that all the rest is in ``text``."""
+        parts = []
+        while not self.ended:
+            parts.append(self.text[self.at :])
+            self.at = len(self.text)
+            yield
+        if parts:
+            self.text, self.at = "".join(parts) + self.text[self.at :], 0
+
+    def json(self, sink: Sink) -> Parse[None]:
+        """Pass on one JSON value, found by its quotes and brackets. A tag outside of strings ends an unclosed one."""
+        yield from self.peek()
+        self.take(self.at)
+        depth, quoted, at = 0, False, self.at
+        while True:
+            while found := _JSON_SIGN.search(self.text, at):
+                sign, at = found[0], found.end()
+                if quoted:
+                    quoted, at = sign != '"', at + (sign == "\\")
+                elif sign == "<" or (depth == 0 and sign in ",}]"):
+                    sink(self.take(found.start()))
+                    return
+                else:
+                    quoted = sign == '"'
+                    depth += (sign in "{[") - (sign in "}]")
+                if depth == 0 and not quoted and sign in '"}]':
+                    sink(self.take(at))
+                    return
+            escaped = at > len(self.text)
+            sink(self.take(len(self.text)))
+            if self.ended:
+                return
+            yield
+            at = self.at + escaped
+
+
+@functools.lru_cache(maxsize=256)
+def _patterns(marks: tuple[str, ...]) -> tuple[re.Pattern[str], re.Pattern[str], int]:
+    """A pattern for the marks, one for the beginning of a mark at the end of a text, and the length of the longest."""
+    whole = sorted(filter(None, marks), key=len, reverse=True)
+    begun = {mark[:size] for mark in whole for size in range(1, len(mark))}
+    either, beginning = ("|".join(map(re.escape, texts)) or "(?!)" for texts in (whole, begun))
+    return re.compile(either), re.compile(rf"(?:{beginning})\Z"), max(map(len, whole), default=0)

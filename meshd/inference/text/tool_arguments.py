@@ -1,0 +1,349 @@
+"""Readers for the arguments of a tool call in notations other than JSON. Pure.
+
+Each gets the whole rest of the answer, because only what follows a closing tag tells whether it closes anything. It returns the
+arguments and the index after the call. For a call that is damaged or cut off it returns None, never a part of the arguments, and
+the index up to which it has read. So no text is read again and again.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.inference.text.tool_formats import GEMMA_QUOTE, MINIMAX_TAG, ToolFormat
+
+Schemas = Mapping[str, Mapping[str, Any]]
+Arguments = tuple[dict[str, Any] | None, int]
+
+_MAX_DEPTH: Final = 64  # of nested values
+_MAX_OPTIONS: Final = 256  # of a schema's alternatives, which may refer to each other
+_PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
+_TYPES: Final = {
+    str: "string",
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    list: "array",
+    dict: "object",
+    type(None): "null",
+}
+
+
+def loads(text: str, default: object) -> Any:
+    """The value of JSON text, if it can be written as JSON in UTF-8 again."""
+    try:
+        value = json.loads(text, strict=False)
+        dumps([value]).encode()
+    except (ValueError, RecursionError):
+        return default
+    return value
+
+
+def dumps(value: object) -> str:
+    """JSON as clients get it."""
+    return json.dumps(value, ensure_ascii=False, allow_nan=False)
+
+
+# --- types ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Schema:
+    """A ``part`` of the schema ``root``, which may be malformed. It decides whether ``42`` is a number or a string."""
+
+    part: object
+    root: Mapping[str, Any]
+
+    def _options(self) -> Iterator[Mapping[str, Any]]:
+        waiting = [self.part]
+        for _ in range(_MAX_OPTIONS):
+            if waiting and isinstance(each := waiting.pop(), Mapping):
+                yield each
+                for key in ("anyOf", "oneOf", "allOf"):
+                    waiting += each[key] if isinstance(each.get(key), list) else []
+                match str(each.get("$ref")).split("/"):
+                    case ["#", group, name] if isinstance(self.root.get(group), Mapping):
+                        waiting.append(self.root[group].get(name))
+            if not waiting:
+                return
+
+    def types(self) -> set[str]:
+        found: set[str] = set()
+        for each in self._options():
+            named, listed = each.get("type", []), [each["const"]] if "const" in each else each.get("enum")
+            found.update(map(str, named if isinstance(named, list) else [named]))
+            found.update(_TYPES.get(type(value), "") for value in (listed if isinstance(listed, list) else ()))
+        return found | {"integer"} if "number" in found else found
+
+    def properties(self) -> dict[str, object]:
+        groups = (each.get("properties") for each in self._options())
+        return {key: part for group in groups if isinstance(group, Mapping) for key, part in group.items()}
+
+    def child(self, key: str) -> _Schema:
+        return _Schema(self.properties().get(key), self.root)
+
+    def item(self) -> _Schema:
+        return _Schema({"anyOf": [each.get("items") for each in self._options()]}, self.root)
+
+    def value(self, raw: str) -> object:
+        """The value of a parameter that was written without quotes."""
+        types = self.types()
+        value = loads(_PYTHON_WORDS.get(raw.strip(), raw), raw)
+        if "string" in types:
+            return value if _TYPES[type(value)] in types - {"string"} else raw
+        if value is raw and types & {"array", "object"}:  # as Python prints them
+            reader = _Literals(raw, 0)
+            try:
+                value = reader.value(0)
+            except ValueError:
+                return raw
+            return raw if raw[reader.at :].strip() else value
+        return value
+
+
+# --- tags: <parameter=key>value</parameter> ---------------------------------------------------------------------------
+
+
+@functools.cache
+def _tag_patterns(form: ToolFormat) -> tuple[re.Pattern[str], re.Pattern[str]]:
+    """Every tag that matters inside a value, and what may follow a value."""
+    opener, end, closer = map(re.escape, (form.opener, form.end, form.closer or form.end))
+    call = form.header if form.bare else rf"{opener}\s*{form.header}"
+    tags = rf"(?P<open>{form.parameter})|(?P<close>{re.escape(form.parameter_end)})|(?P<call>{call})|(?P<end>{end})"
+    ending = rf"(?P<ending>{end}|(?={closer}))"
+    closed = rf"(?P<closed>\s*{closer})?" if form.closer else "(?P<closed>)"
+    noise = "".join(rf"(?:\s*{re.escape(tag)})?" for tag in form.noise)
+    after = rf"{closed}(?:(?P<last>{noise}\s*\Z)|(?P<more>\s*(?:{opener}\s*)?{call}))?"
+    return re.compile(tags), re.compile(rf"\s*(?:(?P<open>{form.parameter})|{ending}{after})")
+
+
+class _Tags:
+    """Values are not escaped, so a file may hold any of the tags. And models leave out closing tags.
+
+    A closing tag ends a value only if another parameter or the end of the call follows, and if it does not pair with a tag inside
+    the value. An opening tag ends a value only at the start of a line, if it names a parameter that the call still lacks and
+    nothing later shows that it was part of the value.
+    """
+
+    def __init__(self, text: str, form: ToolFormat, name: str, tools: Schemas) -> None:
+        self._text = text
+        self._form = form
+        self._tools = tools
+        self._schema = _Schema(tools.get(name), tools.get(name, {}))
+        self._declared = self._schema.properties()
+        self._tags, self._next = _tag_patterns(form)
+        self._values: dict[str, Any] = {}
+
+    def read(self, at: int) -> Arguments:
+        following = self._next.match(self._text, at)
+        while following and following["open"]:
+            following, at = self._parameter(following)
+        return (self._values, following.end("ending")) if following else (None, at)
+
+    def _parameter(self, first: re.Match[str]) -> tuple[re.Match[str] | None, int]:
+        """Read a value. Return what follows it, or None and where the damage ends."""
+        text, unclosed, keys = self._text, [first], {first["key"]}
+        on_lines = self._form.padded and text.startswith("\n", first.end())
+        depth = 0  # parameters that are open inside the value
+        quoted: list[re.Match[str]] = []  # and calls
+        for tag in self._tags.finditer(text, first.end()):
+            begins_line = text[tag.start() - 1] == "\n"
+            if tag["call"]:
+                quoted += [tag] if self._next.match(text, tag.end()) else []
+            elif tag["open"]:
+                if begins_line and not (quoted or depth) and self._lacks(tag["key"]) and tag["key"] not in keys:
+                    unclosed.append(tag)
+                    keys.add(tag["key"])
+                else:
+                    depth += 1
+            else:
+                following = self._following(tag)
+                if following and following["last"] is not None and quoted and quoted[-1]["name"] in self._tools:
+                    return None, quoted[-1].start()  # the model gave up this call and began again
+                plain = not depth and (begins_line or not on_lines)
+                if following and self._ends(following, keys, plain=plain, quoted=bool(quoted)):
+                    for opening, stop in zip(unclosed, [*unclosed[1:], tag], strict=True):
+                        self._store(opening, text[opening.end() : stop.start()])
+                    return following, tag.end()
+                if tag["end"] and not depth:
+                    del quoted[-1:]
+                elif tag["close"] and depth:
+                    depth -= 1
+                elif tag["close"] and len(unclosed) > 1:
+                    keys.discard(unclosed.pop()["key"])
+        return None, len(text)
+
+    def _following(self, tag: re.Match[str]) -> re.Match[str] | None:
+        """What follows the value if it ends at ``tag``. Without the value's own closing tag, two others must agree."""
+        if tag["close"]:
+            return self._next.match(self._text, tag.end())
+        following = self._next.match(self._text, tag.start())
+        return following if following and following["closed"] else None
+
+    def _lacks(self, key: str) -> bool:
+        return key not in self._values and (key in self._declared or not self._declared)
+
+    def _ends(self, following: re.Match[str], keys: set[str], *, plain: bool, quoted: bool) -> bool:
+        """Whether a closing tag ends the value. It is ``plain`` if it stands where the template puts it, and pairs with none."""
+        if following["last"] is not None or quoted:
+            return following["last"] is not None
+        if following["open"]:
+            key = following["key"]
+            return plain or (key in self._declared and key not in self._values and key not in keys)
+        if following["more"]:
+            return True
+        # Prose after the call. If that closes the value once more, it is the rest of the value.
+        return plain and following["closed"] is not None and not self._closes_again(following.end())
+
+    def _closes_again(self, at: int) -> bool:
+        tag = self._tags.search(self._text, at)
+        return bool(tag and (tag["close"] or tag["end"]))
+
+    def _store(self, opening: re.Match[str], raw: str) -> None:
+        if self._form.padded:
+            raw = raw.removeprefix("\n").removesuffix("\n")
+        key, marks = opening["key"], opening.groupdict()
+        if marks.get("string"):
+            self._values[key] = raw
+        else:
+            self._values[key] = loads(raw, raw) if marks.get("json") else self._schema.child(key).value(raw)
+
+
+def _tagged(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
+    return _Tags(text, form, name, tools).read(at)
+
+
+# --- elements: <key><item>value</item></key>, each tag after a control token ------------------------------------------
+
+_ELEMENT: Final = re.compile(rf"{re.escape(MINIMAX_TAG)}<(/?)([^<>]{{1,128}})>")
+
+
+def _elements(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
+    root = _Schema(tools.get(name), tools.get(name, {}))
+    stack: list[tuple[str, _Schema, list[tuple[str, object]]]] = [("", root, [])]
+    for tag in _ELEMENT.finditer(text, at):
+        (key, schema, children), raw, at = stack[-1], text[at : tag.start()], tag.end()
+        types = schema.types()
+        listed = "array" in types or "object" not in types
+        if (raw.strip() and (children or not tag[1])) or len(stack) > _MAX_DEPTH:
+            break
+        if not tag[1]:
+            stack.append((tag[2], schema.item() if key and listed and tag[2] == "item" else schema.child(tag[2]), []))
+        elif len(stack) == 1:
+            return dict(children) if tag[0] == form.end else None, at
+        elif tag[2] == key:
+            stack.pop()
+            value: object = dict(children)
+            if not children and (raw.strip() or "string" in types or not types & {"array", "object"}):
+                value = schema.value(raw)
+            elif listed and all(each == "item" for each, _ in children):
+                value = [each for _, each in children]
+            stack[-1][2].append((key, value))
+        else:
+            break
+    return None, at
+
+
+# --- literals: Python's (key='text') and Gemma's {key:<|"|>text<|"|>} -------------------------------------------------
+
+_SIGN: Final = re.compile(r"\s*(.?)", re.DOTALL)
+_WORD: Final = re.compile(r"""[^,{}\[\]()"'<]+""")
+_KEY: Final = re.compile(r"""[^,{}\[\]()"'<:=]+""")
+_STRING: Final = re.compile(r"""("{3}|'{3}|["'])((?:(?!\1)[^\\]|\\.)*+)(\1)?""", re.DOTALL)
+_GEMMA_STRING_END: Final = re.compile(rf"{re.escape(GEMMA_QUOTE)}(?=\s*[,:}}\]])")
+_ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}|U000[0-9a-fA-F]{5}|.)", re.DOTALL)
+_ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{char: char for char in "\\/'\""}}
+
+
+class _Literals:
+    """A recursive descent over both notations, and JSON, which models mix. Its methods raise ValueError."""
+
+    def __init__(self, text: str, at: int) -> None:
+        self._text = text
+        self.at = at
+
+    def peek(self) -> str:
+        """Skip whitespace and return the next character."""
+        found = _SIGN.match(self._text, self.at)
+        self.at = found.start(1) if found else self.at
+        return self._text[self.at : self.at + 1]
+
+    def _accept(self, signs: str) -> bool:
+        found = (sign := self.peek()) != "" and sign in signs
+        self.at += found
+        return found
+
+    def _items(self, close: str) -> Iterator[None]:
+        self.at += 1
+        while not self._accept(close):
+            yield
+            if not self._accept(",") and self.peek() != close:
+                raise ValueError("no comma")
+
+    def pairs(self, depth: int) -> dict[str, Any]:
+        found = {}
+        for _ in self._items(")" if self.peek() == "(" else "}"):
+            key = self._string()
+            key = self._word(_KEY) if key is None else key
+            if not self._accept(":="):
+                raise ValueError("no value")
+            found[key] = self.value(depth + 1)
+        return found
+
+    def value(self, depth: int) -> object:
+        if depth > _MAX_DEPTH:
+            raise ValueError("too deep")
+        if (sign := self.peek()) == "{":
+            return self.pairs(depth)
+        if sign in ("[", "("):
+            return [self.value(depth + 1) for _ in self._items("]" if sign == "[" else ")")]
+        if (string := self._string()) is not None:
+            return string
+        word = self._word(_WORD)
+        return loads(_PYTHON_WORDS.get(word, word), word)
+
+    def _word(self, pattern: re.Pattern[str]) -> str:
+        if not (found := pattern.match(self._text, self.at)):
+            raise ValueError("no word")
+        self.at = found.end()
+        return found[0].strip()
+
+    def _string(self) -> str | None:
+        self.peek()
+        if self._text.startswith(GEMMA_QUOTE, self.at):
+            begin = self.at + len(GEMMA_QUOTE)
+            end = _GEMMA_STRING_END.search(self._text, begin)
+            self.at = end.end() if end else len(self._text)
+            return self._text[begin : end.start()] if end else None
+        if not (found := _STRING.match(self._text, self.at)):
+            return None
+        self.at = found.end()
+        if not found[3]:
+            raise ValueError("no closing quote")
+        return _ESCAPE.sub(_unescaped, found[2]).encode("utf-16", "surrogatepass").decode("utf-16")
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return chr(int(escape[1][1:], 16)) if len(escape[1]) > 1 else _ESCAPED.get(escape[1], escape[0])
+
+
+def _literal(text: str, at: int, _form: ToolFormat, _name: str, _tools: Schemas) -> Arguments:
+    reader = _Literals(text, at)
+    try:
+        arguments = reader.pairs(0)
+    except ValueError:
+        return None, reader.at
+    # Anything else after the bracket shows that a quote inside a value was taken for its end.
+    return arguments if reader.peek() in ("", ",", "]", "<") else None, reader.at
+
+
+READERS: Final[Mapping[str, Callable[[str, int, ToolFormat, str, Schemas], Arguments]]] = {
+    "tags": _tagged,
+    "elements": _elements,
+    "literal": _literal,
+}
+"""The reader of each `ToolFormat.notation`."""
