@@ -201,6 +201,12 @@ def _whole(low: int, high: int = 1 << 40) -> Callable[[str], int]:
     return parse
 
 
+def _hashed(text: str) -> str:
+    if not re.fullmatch(r".+#sha256=[0-9a-fA-F]{64}", text.strip()):
+        raise ValueError(f"{text!r} must end in #sha256= and the 64 digits that `sha256sum` prints for the file")
+    return text.strip()
+
+
 def _megabytes(text: str) -> int:
     return _whole(0)(str(user_text.parse_mb(text)))
 
@@ -307,6 +313,15 @@ class Config:
         layer_range, None, "A..B|auto", "layers to hold, such as 0..15 (default: auto, what the room lacks)"
     )
     offline: bool = _option(_bool, False, "", "fetch weights from neighbours only, never from the model's source")
+    install_engine: bool | None = _option(
+        _bool, None, "", "install the engine that a model needs, if it is missing (default: on, unless --offline)"
+    )
+    llama_mirror: str | None = _option(
+        str.strip, None, "URL", "a server or folder with llama.cpp's official archives, in place of GitHub"
+    )
+    llama_archive: str | None = _option(
+        _hashed, None, "URL#sha256=HASH", "an archive of llama.cpp of your own, as a URL or a path, with its hash"
+    )
     capacity_mb: int | None = _option(
         _megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
     )

@@ -72,12 +72,12 @@ ALLOWED = {
     "api": {"links", "chain", "inference", "routing", "models", "doctor"} | SEAMS,
     "copies": {"links", "inference", "chain"} | SEAMS,
     "doctor": set(),
-    "install": set(),
+    "install": {"inference"},
     "invites": {"links", "identity"} | SEAMS,
     "metrics": {"api", "chain", "gossip", "inference"},
     "sharing": {"links", "inference", "models"} | SEAMS,
     "system": set(),
-    "autostart": {"fleet", "identity", "config"},
+    "autostart": {"fleet", "install", "identity", "config"},
     "fleet": {"install"},
 }
 # The shell of a package does its I/O, and may also import these.

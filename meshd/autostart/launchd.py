@@ -9,7 +9,8 @@ from typing import Final
 
 from meshd.autostart import keepalive
 from meshd.autostart.service import Service, must, wait_until
-from meshd.fleet.device import boot_files, shell
+from meshd.fleet.device import boot_files
+from meshd.install import shell
 
 _LABEL: Final = "meshd"
 _DAEMONS: Final = Path("/Library/LaunchDaemons")

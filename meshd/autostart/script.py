@@ -10,9 +10,10 @@ from pathlib import Path
 from meshd import system
 from meshd.autostart.service import AUTHOR, Service, folder_of, program, stop
 from meshd.errors import LocalError
-from meshd.fleet.device import boot_files, shell
+from meshd.fleet.device import boot_files
 from meshd.fleet.device.service import reboot_warning
 from meshd.identity.state_folder import write_whole
+from meshd.install import shell
 
 
 class _Script(Service):

@@ -14,7 +14,8 @@ from typing import ClassVar, Final
 
 from meshd import system
 from meshd.errors import LocalError
-from meshd.fleet.device import boot_files, shell
+from meshd.fleet.device import boot_files
+from meshd.install import shell
 
 AUTHOR: Final = "meshd service install"
 PATIENCE_S: Final = boot_files.STOP_S + 15

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Final
 
 from meshd.autostart.service import AUTHOR, PATIENCE_S, Service, must, program
-from meshd.fleet.device import boot_files, shell
+from meshd.fleet.device import boot_files
+from meshd.install import shell
 
 _SYSTEM_UNIT: Final = Path("/etc/systemd/system/meshd.service")
 

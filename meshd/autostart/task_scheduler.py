@@ -14,7 +14,7 @@ from meshd.autostart import keepalive
 from meshd.autostart.service import Service, folder_of, must, stop, wait_until
 from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.errors import LocalError
-from meshd.fleet.device import shell
+from meshd.install import shell
 
 _NAME: Final = "meshd"
 _ELEVATE: Final = 'open the terminal with "Run as administrator"'

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -12,31 +13,58 @@ from meshd.autostart.choice import choose
 from meshd.cli import background
 from meshd.cli.common import StateDir, state_dir
 from meshd.cli.restart import restart
+from meshd.config import Config
 from meshd.errors import LocalError, UsageError
+
+if TYPE_CHECKING:
+    from meshd.install.engines import Added
+
+_SYNONYMS: Final = {"llama": "gguf", "llama.cpp": "gguf", "llama-cpp": "gguf"}
 
 
 def install(
-    engine: Annotated[str, typer.Argument(help="torch, gguf or torch-pypi.")],
+    engine: Annotated[
+        str | None,
+        typer.Argument(help="gguf, torch, torch-pypi or auto. Default: the best llama.cpp for this device."),
+    ] = None,
     state: StateDir = None,
+    restarts: Annotated[bool, typer.Option("--restart/--no-restart", help="Restart this device's node.")] = True,
 ) -> None:
     """Install an engine, and restart this device's node if it runs.
 
-    torch (built for CPUs) computes safetensors models. gguf (llama.cpp) computes quantised ones, and needs a C++ compiler.
-    torch-pypi is PyPI's torch, on Linux with 3 GB of CUDA."""
-    from meshd.install.bootstrap import ENGINE_CHOICES, InstallFailed
-    from meshd.install.extras import install_engine
+    gguf (llama.cpp) computes quantised models. It comes ready, and is compiled only where no archive can be had.
+    torch (built for CPUs) computes safetensors models. torch-pypi is PyPI's torch, on Linux with 3 GB of CUDA.
+    auto is the quickest way to a first answer: a ready llama.cpp, else torch."""
+    from meshd.install.bootstrap import ENGINE_CHOICES
 
-    choice = engine.lower()
-    if choice not in ENGINE_CHOICES:
+    choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
+    if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
-    try:
-        changed = install_engine(choice)
-    except InstallFailed as error:
-        raise LocalError(str(error)) from None
-    if changed and (node := background.find(state_dir(state))):
+    added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))  # it opens no port
+    if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
             restart(client)
-    typer.echo(f"{choice} is installed")
+    if added.engine == "gguf":
+        typer.echo(f"gguf is installed: llama.cpp {added.how or 'was here already'}")
+    else:
+        typer.echo(f"{choice if choice == 'torch-pypi' else 'torch'} is installed")
+        if choice in (None, "auto"):
+            typer.echo("GGUF models are smaller and faster; `meshd install gguf` adds their engine", err=True)
+
+
+def add_engine(choice: str | None, settings: Config) -> Added:
+    """Install an engine, with progress on stderr. Raises LocalError."""
+    from meshd.inference.engines import forget_installed
+    from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
+    from meshd.install.engines import LlamaSources, install_engine
+
+    try:
+        sources = LlamaSources(settings.llama_mirror, settings.llama_archive, os.environ.get(OFFER_VARIABLE))
+        return install_engine(choice, sources)
+    except InstallFailed as error:
+        raise LocalError(str(error)) from None
+    finally:
+        forget_installed()
 
 
 def uninstall(state: StateDir = None) -> None:

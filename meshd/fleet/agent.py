@@ -17,10 +17,12 @@ from meshd.fleet.device.main import MARK
 MAX_LINE: Final = 32 << 20  # of a response
 
 # In dependency order.
-_DEVICE: Final = (
-    "shell places boot_files service logs launcher pip unpack outbox environments facts preparing room main"
+_SHARED: Final = "user_text install.bootstrap install.shell"
+_DEVICE: Final = "places boot_files service logs launcher pip unpack outbox environments facts preparing room main"
+_ORDER: Final = (
+    *(f"meshd.{name}" for name in _SHARED.split()),
+    *(f"meshd.fleet.device.{name}" for name in _DEVICE.split()),
 )
-_ORDER: Final = ("meshd.user_text", *(f"meshd.fleet.device.{name}" for name in _DEVICE.split()))
 _PYTHONS: Final = ("python3", "python3.14", "python3.13", "python3.12", "python3.11")
 _READ: Final = "import sys; stdin = sys.stdin.buffer; exec(stdin.read(int(stdin.readline())))"
 _NEW_ENOUGH: Final = "import sys; sys.exit(sys.version_info < (3, 11))"
@@ -67,7 +69,7 @@ def _program() -> str:
         sources.append((name, (resources.files(package) / f"{module}.py").read_text(encoding="utf-8")))
     return f"""\
 import sys, types
-for name in ("meshd", "meshd.fleet", "meshd.fleet.device"):
+for name in ("meshd", "meshd.install", "meshd.fleet", "meshd.fleet.device"):
     sys.modules[name] = types.ModuleType(name)
     sys.modules[name].__path__ = []
 for name, source in {sources!r}:

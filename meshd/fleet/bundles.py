@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import pip
-from meshd.fleet.device.shell import Trouble
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import package_of, short_hash
 from meshd.fleet.work import Worker
+from meshd.install.shell import Trouble
 
 
 class Bundles:

@@ -20,8 +20,8 @@ from meshd import system, user_text
 from meshd.errors import LocalError
 from meshd.fleet.device.facts import key_lines
 from meshd.fleet.device.places import write_whole
-from meshd.fleet.device.shell import Trouble
 from meshd.fleet.hosts import Device, DeviceOptions
+from meshd.install.shell import Trouble
 
 
 def default_folder() -> Path:

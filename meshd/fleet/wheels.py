@@ -19,8 +19,8 @@ from pathlib import Path
 
 from meshd.errors import LocalError
 from meshd.fleet.device import pip
-from meshd.fleet.device.shell import Trouble, run
 from meshd.install.bootstrap import download_pip
+from meshd.install.shell import Trouble, run
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
 ROOT = Path(__file__).resolve().parent.parent.parent

@@ -17,6 +17,7 @@ from typing import Final
 
 from meshd.dtypes import DTYPES
 from meshd.inference.llama_engine.devices import llama_may_have_gpus
+from meshd.inference.llama_engine.location import library_folder
 
 # A backend, as torch's version.py names it -> the device files of its drivers on Linux. ``dxg`` is WSL's, ``nvmap`` a Jetson's.
 _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg"), "xpu": ("dri/renderD*", "dxg")}
@@ -24,7 +25,10 @@ _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg
 
 @functools.cache
 def _is_there(package: str) -> bool:
-    return importlib.util.find_spec(package) is not None
+    found = importlib.util.find_spec(package)
+    if found is None or found.origin is None:  # the latter is a folder that pip left behind
+        return False
+    return package != "llama_cpp" or library_folder() is not None  # the bindings may come without the library
 
 
 def torch_may_have_gpus(dev: Path = Path("/dev")) -> bool:
@@ -72,12 +76,16 @@ class EngineKind:
         """True when this device can run it. Nothing is imported."""
         return all(map(_is_there, self.packages))
 
+    @property
+    def choice(self) -> str:
+        """Its name in `meshd install`."""
+        return "torch" if "torch" in self.packages else self.extra
+
     def missing(self, dtype: str) -> str:
         """Return the error message for a device without this engine."""
         return (
             f"layers in {dtype} are computed by {self.packages[0]}, which is not installed here: "
-            f"run `meshd install {'torch' if 'torch' in self.packages else self.extra}`, "
-            f"or pip install '.[{self.extra}]' in a checkout"
+            f"run `meshd install {self.choice}`, or pip install '.[{self.extra}]' in a checkout"
         )
 
 

@@ -17,19 +17,23 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import textwrap
 import time
 import urllib.request
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 from urllib.parse import urljoin, urlsplit
 
-ENGINE_CHOICES: Final = ("torch", "gguf", "torch-pypi")
+ENGINE_CHOICES: Final = ("auto", "gguf", "torch", "torch-pypi")
 PIP_WHEEL: Final = "pip-25.2-py3-none-any.whl"
 PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e953717"
+TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
 PROGRESS_S: Final = 10.0
+PIP_S: Final = 4 * 3600.0  # a small board may have to compile
+OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"  # a variable, because an older meshd would refuse a flag
 
 _MAX_DOWNLOAD: Final = 1 << 24
 _WINDOWS: Final = os.name == "nt"
@@ -53,46 +57,87 @@ def output_of(*command: str | Path) -> str | None:
         return None
 
 
-def _on_termux() -> bool:
+def is_termux() -> bool:
+    """Return whether this is Termux on Android."""
     return "com.termux" in os.environ.get("PREFIX", "")
 
 
-def default_engine() -> str:
-    """Return torch, or gguf where torch has no wheels."""
-    return "gguf" if _on_termux() or (platform.system(), platform.machine()) == ("Darwin", "x86_64") else "torch"
+def architecture() -> str:
+    """Return this Python's architecture as Linux names it. uname tells the kernel's, which on 32-bit Pi OS has 64 bits."""
+    kernel = platform.machine().lower()
+    kernel = {"amd64": "x86_64", "arm64": "aarch64"}.get(kernel, kernel)
+    narrow = {"aarch64": "armv7l", "armv8l": "armv7l", "x86_64": "i686"}
+    return kernel if sys.maxsize > 1 << 32 else narrow.get(kernel, kernel)
 
 
 # --- pip --------------------------------------------------------------------------------------------------------------
 # pip, not uv: it follows the device's pip.conf (mirrors, piwheels) and runs on every platform.
 
 
-def pip_install(python: Path, what: str, arguments: Sequence[str], **variables: str) -> bool:
-    """Run ``pip install`` with a line of progress now and then. Return whether it changed anything. Raises InstallFailed."""
-    note(f"installing {what}")
-    # Python compiles the modules that are used, which is a small share of torch's and transformers'.
-    flags = ["--no-compile", "--no-input", "--prefer-binary", "--disable-pip-version-check"]
-    command = [str(python), "-I", "-m", "pip", "install", *flags, *arguments]
-    defaults = {"ANDROID_API_LEVEL": "24"} if _on_termux() else {}  # for the packages that maturin compiles
+def pip(
+    python: Path | Sequence[str | Path],
+    failure: str,
+    words: Sequence[str | Path],
+    *,
+    progress: bool = True,
+    env: Mapping[str, str] | None = None,
+) -> str:
+    """Run the pip of ``python``, or a command that stands for it, and return its output.
+
+    Raises InstallFailed with ``failure`` and the cause.
+    """
+    runner = [python, "-I", "-m", "pip"] if isinstance(python, Path) else python
+    command = [*_as_32_bit(), *map(str, (*runner, "--no-input", "--disable-pip-version-check", *words))]
+    variables = {**(_termux_variables() if is_termux() else {}), **os.environ, **(env or {})}
     began = time.monotonic()
     with subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env={**defaults, **os.environ, **variables}
-    ) as pip:
-        while pip.returncode is None:
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
+    ) as process:
+        while process.returncode is None:
             try:
-                output = pip.communicate(timeout=PROGRESS_S)[0]
+                output = process.communicate(timeout=PROGRESS_S)[0].decode(errors="replace")
             except subprocess.TimeoutExpired as running:
-                latest = pip_step((running.output or b"").decode(errors="replace"))
-                note(f"  {time.monotonic() - began:.0f} s: {latest}")
-    if pip.returncode:
-        raise InstallFailed(f"{what} cannot be installed: {pip_problem(output.decode(errors='replace'))}")
-    return not output or b"Successfully installed" in output  # with PIP_QUIET, assume so
+                if (passed_s := time.monotonic() - began) > PIP_S:
+                    process.kill()
+                    raise InstallFailed(f"{failure}: pip has not ended after {PIP_S / 3600:g} hours") from None
+                if progress:
+                    note(f"  {passed_s:.0f} s: {pip_step((running.output or b'').decode(errors='replace'))}")
+    if process.returncode:
+        raise InstallFailed(f"{failure}: {pip_problem(output)}")
+    return output
+
+
+def _as_32_bit() -> list[str]:
+    """pip chooses dependencies by the kernel's name, so on a 32-bit system it would demand packages that have no such wheel."""
+    linux32 = shutil.which("linux32") if sys.maxsize < 1 << 32 and "64" in platform.machine() else None
+    return [linux32] if linux32 else []
+
+
+def _termux_variables() -> dict[str, str]:
+    """Return what the packages in Rust need to compile on Android. tokenizers needs the phone's own level of the API."""
+    level = str(sysconfig.get_config_var("ANDROID_API_LEVEL") or 24)
+    phone = output_of("getprop", "ro.build.version.sdk") or level
+    return {"ANDROID_API_LEVEL": level, "CXXFLAGS": f"-D__ANDROID_MIN_SDK_VERSION__={phone}"}
+
+
+def pip_install(python: Path, what: str, arguments: Sequence[str], **variables: str) -> bool:
+    """Run ``pip install``. Return whether it changed anything. Raises InstallFailed."""
+    note(f"installing {what}")
+    # Python compiles the modules that are used, which is a small share of torch's and transformers'.
+    words = ["install", "--no-compile", "--prefer-binary", *arguments]
+    output = pip(python, f"{what} cannot be installed", words, env=variables)
+    return not output or "Successfully installed" in output  # with PIP_QUIET, assume so
 
 
 def pip_step(output: str) -> str:
     """Return the latest step in pip's output, without its warnings and bars."""
-    steps = re.findall(r"^ *((?:Collecting|Downloading|Processing|Building|Installing) .+)", output, re.MULTILINE)
+    steps = re.findall(
+        r"^ *((?:Collecting|Downloading|Processing|Building|Installing|\[\d+/\d+\]) .+)", output, re.MULTILINE
+    )
     if "Retrying (" in output.strip().rpartition("\n")[2]:
         return "waiting for the package index"
+    if steps and (compiled := re.match(r"\[(\d+)/(\d+)\]", steps[-1])):
+        return f"compiled {compiled[1]} of {compiled[2]} files"
     return textwrap.shorten(steps[-1], 70, placeholder=" ...") if steps else "pip is working"
 
 
@@ -102,7 +147,11 @@ def pip_problem(output: str) -> str:
         return "the disk is full; free 2 GB, also in the temporary folder (TMPDIR)"
     if "Retrying (" in output:
         return f"the package index does not answer; {_NO_INDEX}"
-    errors = re.findall(r"^\s*error: (.+)", output, re.IGNORECASE | re.MULTILINE) or ["pip failed"]
+    if "Long Path" in output:
+        return "its paths are too long for Windows; switch on long paths (LongPathsEnabled in the registry)"
+    if "Killed signal terminated" in output:
+        return "the compiler ran out of memory; set CMAKE_BUILD_PARALLEL_LEVEL=1, or add swap"
+    errors = re.findall(r"^\s*error: (?!.*for help visit)(.+)", output, re.IGNORECASE | re.MULTILINE) or ["pip failed"]
     return f"{errors[-1].strip()[:300]}; with PIP_LOG=FILE, pip writes the details there"
 
 
@@ -121,11 +170,23 @@ def ensure_pip(python: Path) -> None:
         wheel.extractall(site)
 
 
+def address_of(project: str, file: str, python: Path | None = None) -> str:
+    """Return the URL of a project's file in the package index that the pip of ``python`` uses. Raises InstallFailed."""
+    settings = (output_of(python, "-Im", "pip", "config", "list") if python else None) or ""
+    configured = re.findall(r"^(?:global|install)\.index-url='(.+)'", settings, re.MULTILINE)
+    index = os.environ.get("PIP_INDEX_URL") or next(reversed(configured), "https://pypi.org/simple")
+    if os.environ.get("PIP_NO_INDEX") or ".no-index=" in settings:
+        raise InstallFailed("pip is set to use no package index")
+    page = f"{index.rstrip('/')}/{project}/"
+    link = re.search(rf'href="([^"#]*{re.escape(file)})["#]', _download(page).decode(errors="replace"))
+    if link is None:
+        raise InstallFailed(f"the package index has no {file}; {_NO_INDEX}")
+    return str(urljoin(page, link[1]))
+
+
 def download_pip() -> bytes:
     """Return `PIP_WHEEL` from the package index. Raises InstallFailed."""
-    page = (os.environ.get("PIP_INDEX_URL") or "https://pypi.org/simple").rstrip("/") + "/pip/"
-    link = re.search(rf'href="([^"#]*{re.escape(PIP_WHEEL)})', _download(page).decode(errors="replace"))
-    wheel = _download(urljoin(page, link[1])) if link else b""
+    wheel = _download(address_of("pip", PIP_WHEEL))
     if hashlib.sha256(wheel).hexdigest() != PIP_SHA256:
         raise InstallFailed(f"the package index has no intact {PIP_WHEEL}; {_NO_INDEX}")
     return wheel
@@ -195,6 +256,17 @@ def _sites(folder: Path) -> list[Path]:
     return [*folder.glob("lib/*/site-packages"), *folder.glob("Lib/site-packages")]
 
 
+def hold_engines(*, held: bool) -> None:
+    """Forbid or allow that the nodes of this installation add an engine by themselves (`engines.why_not_by_itself`)."""
+    for site in _sites(environment()):
+        marker = site / "meshd_engines" / "none"
+        if held:
+            marker.parent.mkdir(exist_ok=True)
+            marker.touch()
+        else:
+            marker.unlink(missing_ok=True)
+
+
 def discarded() -> Path:
     """Return the name that the environment has while it is being deleted."""
     return environment().with_name("meshd-env.removed")
@@ -203,12 +275,17 @@ def discarded() -> Path:
 def install(source: str) -> Path:
     """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
     python = _program("python")
+    if sys.maxsize < 1 << 32:
+        note(
+            f"this is a 32-bit system ({architecture()}): it has no torch, no ready llama.cpp and no JSON schemas, and pip may"
+            " have to compile; a 64-bit system is the better choice where the device can run one"
+        )
     shutil.rmtree(discarded(), ignore_errors=True)
     if not is_whole(environment()):
         if environment().exists():
             note(f"{environment()} is incomplete; making it anew")
         environment().mkdir(parents=True, exist_ok=True)
-        shared = ["--system-site-packages"] if _on_termux() else []  # cryptography and numpy come from pkg
+        shared = ["--system-site-packages"] if is_termux() else []  # cryptography and numpy come from pkg
         if output_of(_suitable_python(), "-Im", "venv", "--clear", "--without-pip", *shared, environment()) is None:
             raise InstallFailed(f"{environment()} cannot be written; choose another folder with XDG_DATA_HOME")
     again = any(any(site.glob("meshd-*.dist-info")) for site in _sites(environment()))
@@ -259,21 +336,35 @@ def _able_to_join() -> Path | None:
     return next((program for program in found if output_of(program, "join", "--help")), None)
 
 
-def _run(source: str, engine: str, link: str | None) -> int:
+def _join_and_equip(program: Path, engine: str | None, link: str | None, offer: str) -> int:
+    """Without an ``engine``, the node adds the one that its room needs."""
+    try:
+        # Join first: an engine may take longer to download than the invite lasts. Meanwhile the node must not add one too.
+        hold_engines(held=engine is not None)
+        status = subprocess.call([program, "join", link]) if link else 0
+        if status or engine in (None, "none"):
+            return status
+        status = subprocess.call([program, "install", str(engine)], env={**os.environ, OFFER_VARIABLE: offer})
+    finally:
+        hold_engines(held=engine == "none")
+    if status and link:
+        note("this device is in the room and takes requests; it holds layers once it has an engine")
+    return 0 if link else status
+
+
+def _run(source: str, engine: str | None, link: str | None, library: str | None) -> int:
     if "://" in source and not link:  # only an invite's line names a URL
         raise InstallFailed("this line is cut off before --join; copy the whole line again")
     program = (_able_to_join() if link else None) or install(source)
     ours = program.resolve() == _program("meshd").resolve()
     commands = [_program("meshd")] if _WINDOWS else [_program("meshd"), _program("mass-equip")]  # not for Windows
     advice = "\n".join(dict.fromkeys(filter(None, map(expose, commands if ours else ()))))
+    offer = urljoin(source, f"/llama?sha256={library}") if library else ""
     try:
-        # Join first: an engine may take longer to download than the invite lasts.
-        status = subprocess.call([program, "join", link]) if link else 0
-        if status == 0 and engine != "none" and ours:
-            status = subprocess.call([program, "install", engine])
-            if status and link:
-                note("this device is in the room and takes requests; it holds layers once it has an engine")
-                status = 0
+        if ours or not link:
+            status = _join_and_equip(program, engine or (None if link else "auto"), link, offer)
+        else:
+            status = subprocess.call([program, "join", link])
         if status == 0 and not link:
             note("meshd is installed; next: meshd run")
     finally:  # last, and after Ctrl-C too: without it no command is found
@@ -287,12 +378,15 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="python3 meshd/install", description="Install meshd for this user.")
     parser.add_argument("source", help=argparse.SUPPRESS)
     parser.add_argument(
-        "--engine", choices=(*ENGINE_CHOICES, "none"), default=default_engine(), help="default: %(default)s"
+        "--engine",
+        choices=(*ENGINE_CHOICES, "none"),
+        help="default: auto, which is llama.cpp where it can be had ready, else torch",
     )
+    parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)  # of the inviting node's offer
     parser.add_argument("--join", metavar="LINK", help="join a room with the link of `meshd invite`")
     given = parser.parse_args(argv)
     try:
-        return _run(given.source, given.engine, given.join)
+        return _run(given.source, given.engine, given.join, given.llama)
     except InstallFailed as error:
         note(f"meshd: {error}")
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The wheel of the running meshd, rebuilt from the installed package. It needs no checkout, build tool or network.
+"""Wheels of installed packages, above all of the running meshd. Making one needs no checkout, build tool or network.
 
 The build is reproducible: the same files give the same bytes, so a hash that was handed out still holds after a restart.
 """
@@ -17,7 +17,13 @@ from typing import Final
 from meshd import __version__
 from meshd.errors import LocalError
 
-WHEEL_NAME: Final = f"meshd-{__version__}-py3-none-any.whl"
+
+def file_name(package: str, version: str) -> str:
+    """Return the name of a wheel that was made here."""
+    return f"{package}-{version}-py3-none-any.whl"
+
+
+WHEEL_NAME: Final = file_name("meshd", __version__)
 
 _PACKAGE: Final = Path(__file__).resolve().parent.parent
 _INFO: Final = f"meshd-{__version__}.dist-info"
@@ -29,7 +35,7 @@ _SUFFIXES: Final = frozenset({".py", ".typed", ".c", ".cmake", ".txt", ".html", 
 def own_wheel() -> bytes:
     """Return the content of `WHEEL_NAME`. Raises LocalError."""
     try:
-        return _archive(_package_files() | _metadata_files())
+        return pack(_INFO, _package_files() | _metadata_files())
     except metadata.PackageNotFoundError:
         raise LocalError("this meshd is not installed, so it has no wheel; in its checkout: pip install -e .") from None
     except OSError as error:
@@ -49,14 +55,25 @@ def _metadata_files() -> dict[str, bytes]:
     if installed is None:
         raise metadata.PackageNotFoundError
     texts = {name: installed.read_text(name) for name in ("METADATA", "entry_points.txt", "licenses/LICENSE")}
-    return {f"{_INFO}/{name}": text.encode() for name, text in (texts | {"WHEEL": _TAGS}).items() if text}
+    return {f"{_INFO}/{name}": text.encode() for name, text in texts.items() if text}
 
 
-def _archive(files: Mapping[str, bytes]) -> bytes:
+def installed_wheel(package: str, module: str) -> bytes:
+    """Return the wheel of another installed package, without its headers and tools. Raises OSError, PackageNotFoundError."""
+    found = metadata.distribution(package)
+    info = f"{package}-{found.version}.dist-info"
+    own = (f"{module}/", f"{info}/METADATA", f"{info}/licenses/")
+    kept = (file for file in found.files or () if file.as_posix().startswith(own) and file.suffix != ".pyc")
+    return pack(info, {file.as_posix(): file.read_binary() for file in sorted(kept)})
+
+
+def pack(info: str, files: Mapping[str, bytes]) -> bytes:
+    """Return a wheel of ``files``, whose metadata are in the folder ``info``."""
+    files = {**files, f"{info}/WHEEL": _TAGS.encode()}
     record = "".join(f"{name},sha256={_digest(data)},{len(data)}\n" for name, data in files.items())
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
-        for name, data in {**files, f"{_INFO}/RECORD": f"{record}{_INFO}/RECORD,,\n".encode()}.items():
+        for name, data in {**files, f"{info}/RECORD": f"{record}{info}/RECORD,,\n".encode()}.items():
             entry = zipfile.ZipInfo(name)  # dated 1980
             entry.create_system, entry.external_attr = 3, 0o100644 << 16  # a plain Unix file, on every platform
             archive.writestr(entry, data, zipfile.ZIP_DEFLATED)

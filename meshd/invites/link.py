@@ -79,9 +79,10 @@ def _not_a_link(text: str) -> str:
     )
 
 
-def install_line(wheel_url: str, sha256: str, engine: str, link: str) -> str:
-    """Return the line for a new device. It installs only where meshd is missing."""
-    return f'python3 -c "{_LOADER}" "{wheel_url}#sha256={sha256}" --engine {engine} --join "{link}"'
+def install_line(wheel_url: str, sha256: str, engine: str | None, link: str, offer: str = "") -> str:
+    """Return the line for a new device. It installs only where meshd is missing. ``offer`` is the hash of `install.offer`."""
+    options = (f"--engine {engine} " if engine else "") + (f"--llama {offer} " if offer else "")
+    return f'python3 -c "{_LOADER}" "{wheel_url}#sha256={sha256}" {options}--join "{link}"'
 
 
 def ask_link(http: Endpoint, key: str) -> str:

@@ -1,4 +1,4 @@
-"""The HTTP side of invites: making, revoking and redeeming them, the page behind a link, and this node's wheel."""
+"""The HTTP side of invites: making, revoking and redeeming them, the page behind a link, and this node's software."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import re
 import secrets
 from collections.abc import Callable
 from importlib.resources import files
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -21,11 +22,13 @@ from meshd.api.guards import ApiKey, Right, key_refused
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.dtypes import file_format
-from meshd.errors import BadFrame, CallerError, Conflict, Forbidden
+from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound
 from meshd.gossip.addresses import advertised, advertised_http, interfaces, is_literal
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
+from meshd.install import offer
+from meshd.install.downloads import PIECE
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.invites import exchange
 from meshd.invites.link import SECRET_BYTES, JoinLink, ask_line, ask_link, install_line
@@ -62,6 +65,7 @@ class InviteApi:
         self._keyless = invites.table.ring is None  # for all of this run
         self._http, self._mesh = sockets.http, sockets.mesh
         self._wheel = b""
+        self._offer: dict[str, bytes | Path] = {}
         self._building = trio.Lock()
 
     def routes(self) -> list[Route]:
@@ -73,6 +77,7 @@ class InviteApi:
             Route("GET", "/join", Right.NONE, self._page),
             Route("POST", "/join", Right.NONE, self._redeem, body_bytes=1024),
             Route("GET", f"/{WHEEL_NAME}", Right.NONE, self._download),
+            Route("GET", offer.PATH, Right.NONE, self._offered),
         ]
 
     def keys(self) -> list[ApiKey]:
@@ -197,15 +202,34 @@ class InviteApi:
     async def _download(self, _request: Request, _writer: Writer) -> Response:
         return Response(200, await self._own_wheel(), (("Content-Type", "application/zip"),))
 
+    async def _offered(self, request: Request, writer: Writer) -> Response | None:
+        await self._own_wheel()
+        file, headers = (
+            self._offer.get(request.query.get("sha256", "")),
+            (("Content-Type", "application/octet-stream"),),
+        )
+        if isinstance(file, bytes):
+            return Response(200, file, headers)
+        if file is None or not await trio.Path(file).is_file():
+            raise NotFound("this node offers no such file of llama.cpp")
+        async with await trio.open_file(file, "rb") as archive:
+            await writer.start(200, headers)
+            while data := await archive.read(PIECE):
+                await writer.send(data)
+        return None
+
     async def _own_wheel(self) -> bytes:
+        """Return meshd's wheel, and prepare the offer that goes with it."""
         async with self._building:
             self._wheel = self._wheel or await trio.to_thread.run_sync(own_wheel)
+            self._offer = self._offer or await trio.to_thread.run_sync(offer.own_offer)
         return self._wheel
 
     def _line(self, wheel: bytes, origin: str, link: str) -> str:
         spec = next(filter(None, (model.spec() for model in self._node.models())), None)
-        engine = {"safetensors": "torch", "gguf": "gguf", None: "none"}[file_format(spec.dtype)] if spec else "torch"
-        return install_line(f"{origin}/{WHEEL_NAME}", hashlib.sha256(wheel).hexdigest(), engine, link)
+        engine = {"safetensors": "torch", "gguf": "gguf", None: None}[file_format(spec.dtype)] if spec else "auto"
+        offered = next(iter(self._offer), "") if engine in ("gguf", "auto") else ""
+        return install_line(f"{origin}/{WHEEL_NAME}", hashlib.sha256(wheel).hexdigest(), engine, link, offered)
 
 
 def qr_rows(text: str) -> list[str]:

@@ -18,8 +18,8 @@ from meshd.autostart.service import AUTHOR, program
 from meshd.cli import run, service
 from meshd.fleet.device import boot_files
 from meshd.fleet.device import service as device
-from meshd.fleet.device.shell import Done
 from meshd.identity.state_folder import StateFolder
+from meshd.install.shell import Done
 from tests import rooms
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"

@@ -8,8 +8,8 @@ import pytest
 
 from meshd.fleet import agent
 from meshd.fleet.device import logs, service
-from meshd.fleet.device.shell import MAX_OUTPUT, Done
 from meshd.fleet.ssh import DeviceFailed, SshAsker
+from meshd.install.shell import MAX_OUTPUT, Done
 
 
 @pytest.fixture

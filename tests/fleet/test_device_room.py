@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from meshd.fleet.device import main, places, room
-from meshd.fleet.device.shell import Done
 from meshd.fleet.rolling import alone_with
+from meshd.install.shell import Done
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from meshd.fleet.device import environments, places, service
-from meshd.fleet.device.shell import Trouble
+from meshd.install.shell import Trouble
 
 
 def test_a_python_whose_tarfile_knows_no_filters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from meshd.fleet import rolling, wheels
 from meshd.fleet.device import main, outbox, pip
-from meshd.fleet.device.shell import Trouble
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
@@ -19,6 +18,7 @@ from meshd.fleet.software import Wish, is_downgrade
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import Trouble
 from tests.fleet.test_interrupted import KEY, Asker, cargo
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'

@@ -14,7 +14,6 @@ from meshd.errors import LocalError
 from meshd.fleet import equip
 from meshd.fleet.device import main, places, preparing, service
 from meshd.fleet.device.facts import key_hash
-from meshd.fleet.device.shell import Done, Trouble
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
@@ -23,6 +22,7 @@ from meshd.fleet.software import Wish
 from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet
+from meshd.install.shell import Done, Trouble
 
 KEY = "mesh-key-v1:A"
 ONE = Device("one")

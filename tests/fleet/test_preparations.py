@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from meshd.fleet.device import places, preparing, shell
-from meshd.fleet.device.shell import Trouble
+from meshd.fleet.device import places, preparing
 from meshd.fleet.preparations import Preparation, preparations
+from meshd.install import shell
+from meshd.install.shell import Trouble
 
 BY_NAME = {step.name: step for step in preparations(8090, 8091)}
 

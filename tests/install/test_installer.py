@@ -1,7 +1,6 @@
 """The installer's decisions. `.ci/install` runs it whole."""
 
 import hashlib
-import re
 import subprocess
 import sys
 import tomllib
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.install import bootstrap, extras
+from meshd.install import bootstrap, engines, llama
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
@@ -87,7 +86,7 @@ def test_a_half_removed_environment_is_made_anew_before_pip_runs(lost, tmp_path,
 def test_llama_cpp_is_pinned_to_one_version_everywhere():
     root = Path(bootstrap.__file__).parents[2]
     (pin,) = tomllib.loads((root / "pyproject.toml").read_text())["project"]["optional-dependencies"]["gguf"]
-    assert re.fullmatch(r"llama-cpp-python==[\d.]+", pin)
+    assert pin == llama.REQUIREMENT
     for constraints in ("constraints.txt", "meshd/fleet/constraints.txt"):
         assert pin.replace("-", "_") in (root / constraints).read_text().split()
 
@@ -98,6 +97,7 @@ def test_llama_cpp_is_pinned_to_one_version_everywhere():
         ("WARNING: The directory is not writable\n", "pip is working"),
         ("Collecting a\r\n  Downloading a.whl\r\n  ━━━ 1/1 MB\r\nWARNING: no cache\r\n", "Downloading a.whl"),
         ("Collecting a\nWARNING: Retrying (Retry(total=4))\n", "waiting for the package index"),
+        ("Building wheel\n  [12/310] /usr/bin/c++ -O3 -c ggml.cpp\n", "compiled 12 of 310 files"),
     ],
 )
 def test_progress_names_the_latest_step_of_pip(output, step):
@@ -112,26 +112,36 @@ def test_a_failure_of_pip_is_one_line(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(
-    ("system", "prefix", "engine"),
-    [("Linux", "", "torch"), ("Darwin", "", "gguf"), ("Linux", "/data/data/com.termux/files/usr", "gguf")],
+    ("system", "machine", "prefix", "named"),
+    [
+        ("Darwin", "x86_64", "", "Darwin on x86_64"),
+        ("Linux", "aarch64", "/data/data/com.termux/files/usr", "Android"),
+        ("Linux", "armv7l", "", "Linux on armv7l"),
+    ],
 )
-def test_the_default_engine_exists_for_the_platform(monkeypatch, system, prefix, engine):
-    monkeypatch.setattr(bootstrap.platform, "system", lambda: system)
-    monkeypatch.setattr(bootstrap.platform, "machine", lambda: "x86_64")
+def test_torch_is_not_asked_for_where_there_is_none(monkeypatch, system, machine, prefix, named):
     monkeypatch.setenv("PREFIX", prefix)
-    assert bootstrap.default_engine() == engine
+    with pytest.raises(InstallFailed, match=f"none for {named}; .*meshd install gguf"):
+        installed_for_torch(monkeypatch, system, machine, "2.14.1", None)
+
+
+def test_a_32_bit_system_is_known_under_a_64_bit_kernel(monkeypatch):
+    monkeypatch.setattr(bootstrap.platform, "machine", lambda: "aarch64")
+    monkeypatch.setattr(bootstrap.shutil, "which", lambda name: name)
+    assert (bootstrap.architecture(), bootstrap._as_32_bit()) == ("aarch64", [])
+    monkeypatch.setattr(bootstrap.sys, "maxsize", (1 << 31) - 1)
+    assert (bootstrap.architecture(), bootstrap._as_32_bit()) == ("armv7l", ["linux32"])
 
 
 def installed_for_torch(monkeypatch, system, machine, own, pytorch):
     calls = []
-    monkeypatch.setattr(extras.platform, "system", lambda: system)
-    monkeypatch.setattr(extras.platform, "machine", lambda: machine)
-    monkeypatch.setattr(extras.metadata, "distributions", lambda **_: [])
-    monkeypatch.setattr(extras, "ensure_pip", lambda _: None)
-    monkeypatch.setattr(extras, "output_of", lambda *command: pytorch if "--index-url" in command else own)
-    monkeypatch.setattr(extras, "pip_install", lambda _python, _what, arguments: calls.append(arguments))
+    monkeypatch.setattr(engines.platform, "system", lambda: system)
+    monkeypatch.setattr(engines.platform, "machine", lambda: machine)
+    monkeypatch.setattr(engines.metadata, "distributions", lambda **_: [])
+    monkeypatch.setattr(engines, "output_of", lambda *command: pytorch if "--index-url" in command else own)
+    monkeypatch.setattr(engines, "pip_install", lambda _python, _what, arguments: calls.append(arguments))
     monkeypatch.delenv("MESHD_TORCH_INDEX", raising=False)
-    extras.install_engine("torch")
+    engines._torch(pypi=False)
     assert [name[:5] for name in calls[-1]] == ["torch", "trans"]
     if len(calls) == 1:
         return []
@@ -147,7 +157,7 @@ def installed_for_torch(monkeypatch, system, machine, own, pytorch):
         (("Linux", "x86_64", "2.14.1, 2.13.0+cpu", None), ["torch==2.13.0+cpu"]),
         (
             ("Linux", "x86_64", "2.14.1", "2.14.1+cpu, 2.9.0+cpu"),
-            ["torch==2.14.1+cpu", "--index-url", extras.TORCH_INDEX],
+            ["torch==2.14.1+cpu", "--index-url", engines.TORCH_INDEX],
         ),
         (("Linux", "aarch64", "2.14.1", None), ["torch<2.10"]),
         (("Darwin", "arm64", "2.14.1", None), []),
@@ -183,7 +193,7 @@ def test_both_commands_are_exposed_with_one_piece_of_advice(tmp_path, monkeypatc
 
 
 def test_a_second_paste_names_the_path_even_if_it_is_interrupted(tmp_path, monkeypatch, capsys):
-    def interrupted(_command):
+    def interrupted(_command, **_):
         raise KeyboardInterrupt
 
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))

@@ -15,8 +15,8 @@ import pytest
 from meshd import system
 from meshd.autostart import keepalive, launchd, script
 from meshd.cli import run
-from meshd.fleet.device import shell
 from meshd.identity.state_folder import StateFolder
+from meshd.install import shell
 from tests.rooms import until
 
 

@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from meshd import system
 from meshd.fleet.device import pip, places, service, unpack
-from meshd.fleet.device.shell import Trouble, must, run
+from meshd.install.shell import Trouble, must, run
 
 COMPLETE = "complete.json"
 MANIFEST = "manifest.json"  # the size of every installed file

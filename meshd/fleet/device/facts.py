@@ -17,7 +17,7 @@ from typing import Any
 
 from meshd import user_text
 from meshd.fleet.device import environments, launcher, pip, places, service
-from meshd.fleet.device.shell import privilege, run
+from meshd.install.shell import privilege, run
 
 MB = 1 << 20
 _SIOCGIFHWADDR = 0x8927

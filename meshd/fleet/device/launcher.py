@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from meshd.fleet.device import places
-from meshd.fleet.device.shell import privilege, run
+from meshd.install.shell import privilege, run
 
 
 def _links() -> dict[Path, bool]:

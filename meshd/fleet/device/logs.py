@@ -8,7 +8,7 @@ import os
 import time
 
 from meshd.fleet.device import places, service
-from meshd.fleet.device.shell import run
+from meshd.install.shell import run
 
 _LEVELS = ("ERROR",) * 4 + ("WARNING", "INFO", "INFO", "DEBUG")  # by syslog priority
 _MAX_BYTES = 4 << 20

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from meshd.fleet.device import environments, facts, launcher, logs, outbox, pip, places, preparing, room, service
-from meshd.fleet.device.shell import Trouble, must, run, run_script
+from meshd.install.shell import Trouble, must, run, run_script
 
 MARK = "meshd-answer:"
 Request = dict[str, Any]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import pip, places
-from meshd.fleet.device.shell import Trouble
+from meshd.install.shell import Trouble
 
 _PIECE = 4 << 20
 

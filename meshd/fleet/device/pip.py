@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import places
-from meshd.fleet.device.shell import Trouble, run
+from meshd.install.shell import Trouble, run
 
 TORCH_CPU = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
 PIP_S = 4 * 3600.0  # a small board may have to compile

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from meshd import user_text
-from meshd.fleet.device.shell import Trouble
+from meshd.install.shell import Trouble
 
 
 def home() -> Path:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshd.fleet.device import places
-from meshd.fleet.device.shell import Trouble, privilege, run
+from meshd.install.shell import Trouble, privilege, run
 
 FINE, TO_DO, NOT_OURS = 0, 10, 20
 _PRELUDE = "PATH=$PATH:/usr/sbin:/sbin\n"

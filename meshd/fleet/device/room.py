@@ -13,7 +13,7 @@ from typing import Any
 
 from meshd import user_text
 from meshd.fleet.device import logs, places, service
-from meshd.fleet.device.shell import run
+from meshd.install.shell import run
 
 ANSWER_S = 5.0
 PATIENCE_S = 8.0  # before a daemon counts as hung

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from meshd import system
 from meshd.fleet.device import boot_files, places
-from meshd.fleet.device.shell import Trouble, kill_tree, must, privilege, run
+from meshd.install.shell import Trouble, kill_tree, must, privilege, run
 
 SYSTEM_UNIT = Path("/etc/systemd/system/meshd.service")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from meshd.fleet.device import places
-from meshd.fleet.device.shell import Trouble
+from meshd.install.shell import Trouble
 
 _MAIN = 'import sys\nfrom meshd.cli import main\nif __name__ == "__main__":\n    sys.exit(main())\n'
 

@@ -1,0 +1,50 @@
+"""Where this device's llama.cpp is. Standard library only, and nothing of llama.cpp is loaded."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import site
+import sysconfig
+from pathlib import Path
+from typing import Final
+
+RELEASE: Final = "b12651"
+"""llama.cpp's release of the commit that the pinned bindings were written for."""
+
+FOLDER: Final = "meshd_engines"
+
+
+def engines_folder() -> Path:
+    """Return the folder for what `meshd install` adds beside pip's packages. It lies among them, and so goes with them."""
+    user = Path(site.getusersitepackages())
+    return (user if Path(__file__).is_relative_to(user) else Path(sysconfig.get_path("purelib"))) / FOLDER
+
+
+def unpacked_folder() -> Path:
+    """Return the folder of an unpacked archive. It is named for the release, so that other bindings never load it."""
+    return engines_folder() / f"llama-{RELEASE}"
+
+
+def compiled_folder() -> Path | None:
+    """Return the folder of the library that pip compiled with the bindings, if it did."""
+    package = importlib.util.find_spec("llama_cpp")
+    folder = Path(package.origin).with_name("lib") if package and package.origin else None
+    return folder if folder and _has_library(folder) else None
+
+
+def library_folder() -> Path | None:
+    """Return the folder of the shared libraries: the one in LLAMA_CPP_LIB_PATH, a compiled one, or an unpacked archive."""
+    if chosen := os.environ.get("LLAMA_CPP_LIB_PATH"):
+        return Path(chosen)
+    return compiled_folder() or (unpacked_folder() if _has_library(unpacked_folder()) else None)
+
+
+def library_file(folder: Path, name: str) -> Path:
+    """Return a library's file, as this system names it."""
+    files = [folder / file for file in (f"lib{name}.so", f"lib{name}.dylib", f"{name}.dll", f"lib{name}.dll")]
+    return next(filter(os.path.exists, files), files[0])
+
+
+def _has_library(folder: Path) -> bool:
+    return os.path.exists(library_file(folder, "llama"))  # noqa: PTH110 - never raises

@@ -1,0 +1,261 @@
+"""Adds an engine to the environment that meshd runs in, whichever tool made it. Raises InstallFailed.
+
+Several ways are tried in turn, the quickest first, and each that fails is reported with its reason. On Linux, PyPI's torch brings
+3 GB of CUDA, so it is installed only on request (``torch-pypi``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from meshd import system
+from meshd.inference.llama_engine import location
+from meshd.install import archives, llama, offer, wheel
+from meshd.install.archives import Archive, Download
+from meshd.install.bootstrap import (
+    TORCH_INDEX,
+    InstallFailed,
+    architecture,
+    ensure_pip,
+    is_termux,
+    note,
+    output_of,
+    pip_install,
+)
+from meshd.install.downloads import Unreachable
+
+_PYTHON: Final = Path(sys.executable)
+_HELD: Final = "none"  # the file of `bootstrap.hold_engines`
+
+
+@dataclass(frozen=True, slots=True)
+class LlamaSources:
+    """Where llama.cpp may come from: the owner's ``mirror`` and ``archive`` (see `Config`), and the URL of an invite's offer."""
+
+    mirror: str | None = None
+    archive: str | None = None
+    offer: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Added:
+    """``engine`` is gguf or torch. ``how`` says where it came from, and is "" if it was there already."""
+
+    engine: str
+    how: str
+
+
+def why_not_by_itself() -> str:
+    """Return why a node may not add an engine to this installation unasked, or ""."""
+    folder = location.engines_folder()
+    if sys.prefix == sys.base_prefix:
+        return "meshd is not in an environment of its own"
+    if (folder / _HELD).exists():
+        return "meshd was installed without an engine"
+    return "" if os.access(folder.parent, os.W_OK) else f"this node may not write to {sys.prefix}"
+
+
+def is_being_added() -> bool:
+    """Return whether a process is installing an engine, which may then look whole before it is."""
+    with contextlib.suppress(OSError), (location.engines_folder() / "lock").open("rb") as lock:
+        return not system.try_lock(lock.fileno(), shared=True)
+    return False
+
+
+@contextlib.contextmanager
+def _alone() -> Iterator[None]:
+    location.engines_folder().mkdir(parents=True, exist_ok=True)
+    with (location.engines_folder() / "lock").open("ab") as lock:
+        if not system.try_lock(lock.fileno()):
+            note("waiting for another installation of an engine")
+            system.lock(lock.fileno())
+        yield
+
+
+def install_engine(choice: str | None, sources: LlamaSources) -> Added:
+    """Install one of `bootstrap.ENGINE_CHOICES`. None is llama.cpp, or torch where that cannot be had in any way."""
+    try:
+        with _alone():
+            ensure_pip(_PYTHON)
+            added = _first_that_works(_ways(choice, sources))
+            (location.engines_folder() / _HELD).unlink(missing_ok=True)
+            if added.engine == "gguf":
+                llama.tidy()
+            return added
+    except OSError as error:
+        raise InstallFailed(f"no engine can be installed: {error}") from None
+
+
+Way = tuple[str, Callable[[], Added]]  # what is said if it fails, and the attempt
+
+
+def _ways(choice: str | None, sources: LlamaSources) -> list[Way]:
+    ready: Way = "no ready llama.cpp", partial(_ready_llama, sources)
+    source: Way = "llama.cpp cannot be compiled", _compiled_llama
+    torch: Way = "no torch", partial(_torch, pypi=choice == "torch-pypi")
+    if choice in ("torch", "torch-pypi"):
+        return [torch]
+    if os.environ.get("CMAKE_ARGS") and choice != "auto":  # options that only a build can have
+        return [source]
+    return {"gguf": [ready, source], "auto": [ready, torch, source], None: [ready, source, torch]}[choice]
+
+
+def _first_that_works(ways: list[Way]) -> Added:
+    reasons: list[str] = []
+    for lack, attempt in ways:
+        if reasons:
+            note(reasons[-1])
+        try:
+            return attempt()
+        except InstallFailed as failed:
+            reasons.append(f"{lack}: {failed}")
+    raise InstallFailed("; ".join(reasons))
+
+
+def requirements(extra: str) -> list[str]:
+    """Return the packages of an extra with their bounds. ``meshd[extra]`` could make pip fetch PyPI's unrelated meshd."""
+    marked = (line.partition(";") for line in metadata.requires("meshd") or ())
+    return [name.strip() for name, _, marker in marked if f'extra == "{extra}"' in marker]
+
+
+# --- llama.cpp --------------------------------------------------------------------------------------------------------
+
+
+def _compiled_llama() -> Added:
+    llama.install_from_source()
+    return Added("gguf", "compiled on this device")
+
+
+def _ready_llama(sources: LlamaSources) -> Added:
+    """Try the archives that are better than what is here: those for a GPU, then the inviting node's library, then the rest."""
+    machine, gpus = archives.this_platform(), _working_gpus()
+    here, reasons = llama.unpacked() if gpus is not None else None, []
+    wanted = archives.suitable(machine, sources.archive)
+    if gpus is not None:
+        same = here is not None and wanted[:1] and here.files[0].sha256 == wanted[0].files[0].sha256
+        wanted = [each for each in wanted if not same and (sources.archive or (each.gpu and not gpus))]
+    supply = _Supply(sources)
+    attempts: list[tuple[str, Callable[[], str]]] = [(each.name, partial(supply.archive, each)) for each in wanted]
+    if sources.offer and gpus is None:
+        better = sum(bool(each.gpu or sources.archive) for each in wanted)
+        attempts.insert(better, ("the inviting node's library", supply.offered))
+    for name, attempt in attempts:
+        try:
+            how = attempt()
+        except InstallFailed as failed:
+            reasons.append(f"{name}: {failed}")
+        else:
+            return _passing_over(reasons, Added("gguf", how))
+    if gpus is not None and not (sources.archive and reasons):
+        return _passing_over(reasons, Added("gguf", ""))
+    raise InstallFailed("; ".join(reasons) or f"its makers publish none for {machine.system} on {machine.arch}")
+
+
+def _passing_over(reasons: list[str], added: Added) -> Added:
+    for reason in reasons:
+        note(f"not taken: {reason}")
+    return added
+
+
+def _working_gpus() -> int | None:
+    """Return how many GPUs the installed llama.cpp finds; None if there is none that works."""
+    folder = location.library_folder()
+    if folder is None or not llama.has_bindings():
+        return None
+    try:
+        return llama.try_library(folder, bindings=True)
+    except InstallFailed as failed:
+        note(f"the llama.cpp in {folder} does not work: {failed}")
+        return None
+
+
+class _Supply:
+    """Fetches and installs libraries. A server that did not answer is not asked again."""
+
+    def __init__(self, sources: LlamaSources) -> None:
+        self._sources, self._downloads = sources, llama.downloads()
+        self._silent: Unreachable | None = None
+
+    def archive(self, archive: Archive) -> str:
+        for file in archive.files:
+            if self._downloads.find(file.sha256):
+                continue
+            if self._silent is not None:
+                raise InstallFailed("the same server")
+            note(f"fetching {file.name}")
+            folder = (self._sources.mirror or archives.OFFICIAL).rstrip("/")
+            try:
+                self._downloads.fetch(file.url or f"{folder}/{file.name}", file.sha256)
+            except Unreachable as failed:
+                self._silent = failed
+                raise
+        llama.install_archive(archive)
+        return f"from {archive.name}"
+
+    def offered(self) -> str:
+        address, _, sha256 = str(self._sources.offer).rpartition("=")
+
+        def fetch(sha256: str) -> Path:
+            return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False)
+
+        offered, machine = offer.read_untrusted(fetch(sha256).read_bytes()), archives.this_platform()
+        if misfit := offered.misfit(machine.system, machine.arch, offer.processor_features()):
+            raise InstallFailed(misfit)
+        if offered.version != llama.VERSION:
+            raise InstallFailed(f"its bindings are {offered.version}, and this meshd needs {llama.VERSION}")
+        note("fetching llama.cpp from the inviting node")
+        openmp = fetch(offered.openmp) if offered.openmp else None
+        with llama.scratch() as place:
+            bindings = Path(shutil.copy(fetch(offered.wheel), place / wheel.file_name(llama.PACKAGE, llama.VERSION)))
+            if not offered.archive:
+                llama.install_compiled(bindings, openmp=openmp)
+                return "as the inviting node compiled it"
+            files = tuple(Download(offered.archive_name, fetch(each).name) for each in offered.archive)
+            llama.install_archive(Archive(files), bindings=bindings, openmp=openmp)
+        return f"from {offered.archive_name}, by the inviting node"
+
+
+# --- torch ------------------------------------------------------------------------------------------------------------
+
+
+def _torch(*, pypi: bool) -> Added:
+    intel_mac = (platform.system(), architecture()) == ("Darwin", "x86_64")
+    if is_termux() or intel_mac or architecture() not in ("x86_64", "aarch64"):
+        where = "Android" if is_termux() else f"{platform.system()} on {architecture()}"
+        raise InstallFailed(f"there is none for {where}; GGUF models need only `meshd install gguf`")
+    present = [each.version for each in metadata.distributions(name="torch")]
+    if not pypi and platform.system() == "Linux" and not present:
+        bounds = next(name for name in requirements("engine") if name.startswith("torch"))
+        build, *source = _cpu_torch()
+        # One requirement: given two, pip first downloads the best match of the wider one, which is the CUDA build.
+        wanted = f"{build},{bounds.removeprefix('torch')}"
+        pip_install(_PYTHON, "torch for CPUs (about 200 MB)", ["--no-deps", wanted, *source])
+    replaced = [f"torch!={version}" for version in present if pypi and version.endswith("+cpu")]
+    changed = pip_install(_PYTHON, "the torch engine", [*requirements("engine"), *replaced]) or not present
+    return Added("torch", "from the package index" if changed else "")
+
+
+def _cpu_torch() -> list[str]:
+    """Return pip's arguments for the newest CPU build: from pip's own sources if they have one, else from PyTorch's index."""
+    index = os.environ.get("MESHD_TORCH_INDEX") or TORCH_INDEX
+    listing = ["-I", "-m", "pip", "index", "versions", "torch", "--retries", "1", "--timeout", "10"]
+    for source in ([], ["--index-url", index]):
+        if newest := re.search(r"(?<![\d.])2\.[\d.]+\+cpu(?![\w.])", output_of(_PYTHON, *listing, *source) or ""):
+            return [f"torch=={newest[0]}", *source]
+    if architecture() == "aarch64":
+        return ["torch<2.10"]  # PyPI's builds of these releases for ARM have no CUDA
+    raise InstallFailed(
+        f"{index} does not answer, or has no torch for this device; run `meshd install torch-pypi` (3 GB with CUDA)"
+        " or `meshd install gguf`, or name a mirror in MESHD_TORCH_INDEX"
+    )

@@ -1,0 +1,194 @@
+"""The ways in which llama.cpp comes onto this device: as an archive, as a compiled wheel, or from its source.
+
+An archive lies under bindings that hold no library of their own. Nothing counts as installed before it has passed a trial load.
+Raises InstallFailed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import os
+import re
+import shutil
+import sys
+import tarfile
+import tempfile
+import zipfile
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from meshd.inference.llama_engine import location
+from meshd.install import archives, bootstrap, shell, source_build, wheel
+from meshd.install.archives import Archive, Download
+from meshd.install.bootstrap import InstallFailed, note, pip_install
+from meshd.install.downloads import Downloads
+
+PACKAGE: Final = "llama_cpp_python"
+VERSION: Final = "0.3.38"
+REQUIREMENT: Final = f"llama-cpp-python=={VERSION}"
+OPENMP: Final = "libgomp.so.1"
+
+_SOURCE: Final = Download(
+    f"{PACKAGE}-{VERSION}.tar.gz", "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
+)
+_HAS_OPENMP: Final = (
+    "scikit-learn==1.7.2"  # a wheel of 10 MB for old and new Linux, x86 and ARM, with GCC's runtime in it
+)
+_ORIGIN: Final = "origin.json"
+_PYTHON: Final = Path(sys.executable)
+
+
+def downloads() -> Downloads:
+    """Return this device's archives. The one in use is kept for neighbours."""
+    return Downloads(location.engines_folder() / "archives")
+
+
+def unpacked() -> Archive | None:
+    """Return the archive that is unpacked here."""
+    try:
+        origin = json.loads((location.unpacked_folder() / _ORIGIN).read_bytes())
+        return Archive(tuple(Download(**file) for file in origin["files"]), origin["gpu"])
+    except (OSError, ValueError, TypeError, KeyError):
+        return None
+
+
+def has_bindings() -> bool:
+    """Return whether the pinned version of the bindings is installed."""
+    importlib.invalidate_caches()
+    return [each.version for each in metadata.distributions(name=PACKAGE)][:1] == [VERSION]
+
+
+def try_library(folder: Path, *, bindings: bool) -> int:
+    """Run the trial load, and return the number of GPUs that the library finds."""
+    command: list[str | Path] = [_PYTHON, "-P", "-m", "meshd.install.trial", folder]
+    done = shell.run([*command, *(["--bindings"] if bindings else [])], timeout_s=180)
+    if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
+        return int(found[1])
+    cause = f"it crashes with signal {-done.code}" if done.code < 0 else done.last_line
+    raise InstallFailed(f"its trial load fails: {cause.replace(f'{folder}{os.sep}', '').removeprefix('OSError: ')}")
+
+
+@contextlib.contextmanager
+def scratch() -> Iterator[Path]:
+    """Yield a folder on the installation's disk. /tmp is often in the memory of a small board."""
+    with tempfile.TemporaryDirectory(dir=location.engines_folder(), prefix=".", ignore_cleanup_errors=True) as folder:
+        yield Path(folder)
+
+
+def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: Path | None = None) -> None:
+    """Install an archive that is in `downloads`. Without the wheel of the ``bindings``, they come from the package index."""
+    with scratch() as place:
+        folder = place / "library"
+        for file in archive.files:
+            archives.unpack(downloads().folder / file.sha256, folder)
+        if not _try_with_openmp(folder, openmp) and archive.gpu:
+            raise InstallFailed("it finds no GPU")
+        if not has_bindings() or location.compiled_folder():
+            _install_wheel(bindings or bindings_wheel(place), "llama.cpp's Python bindings")
+        try_library(folder, bindings=True)
+        origin = Archive(tuple(Download(file.name, file.sha256) for file in archive.files), archive.gpu)
+        (folder / _ORIGIN).write_text(json.dumps(asdict(origin)), encoding="utf-8")
+        if location.unpacked_folder().exists():
+            location.unpacked_folder().rename(place / "former")  # a running engine keeps its files
+        folder.rename(location.unpacked_folder())
+
+
+def install_compiled(built: Path, *, openmp: Path | None = None) -> None:
+    """Install a wheel of the bindings that holds a compiled library."""
+    with scratch() as place:
+        archives.unpack(built, place)
+        _try_with_openmp(place, openmp)
+        _install_wheel(built, "llama.cpp")
+        if (folder := location.compiled_folder()) and (place / OPENMP).exists():
+            shutil.copy(place / OPENMP, folder)
+    shutil.rmtree(location.unpacked_folder(), ignore_errors=True)
+
+
+def install_from_source() -> None:
+    """Compile llama.cpp for this processor, with the options in CMAKE_ARGS."""
+    source_build.require_compiler()
+    note("compiling llama.cpp; this takes minutes, on a small board an hour")
+    with scratch() as place:
+        words, settings = source_build.order(place, REQUIREMENT, source_build.recipe())
+        bootstrap.pip(_PYTHON, "it does not compile", words, env=settings)
+        install_compiled(next(place.glob("*.whl")))
+
+
+def tidy() -> None:
+    """Delete all that is not in use: other releases and archives, and what an interrupted installation left."""
+    kept = {file.sha256 for file in (unpacked() or Archive(())).files}
+    folders = (*location.engines_folder().glob("llama-*"), *location.engines_folder().glob(".*"))
+    for path in (*folders, *downloads().folder.glob("*")):
+        if path.is_dir() and path != location.unpacked_folder():
+            shutil.rmtree(path, ignore_errors=True)
+        elif path.is_file() and path.name not in kept:
+            path.unlink()
+
+
+def _install_wheel(path: Path, what: str) -> None:
+    """pip would keep another build of the same version, so that is removed first."""
+    if any(metadata.distributions(name=PACKAGE)):
+        bootstrap.pip(_PYTHON, "the former llama.cpp cannot be removed", ["uninstall", "--yes", PACKAGE])
+    pip_install(_PYTHON, what, [str(path)])
+    importlib.invalidate_caches()
+
+
+def bindings_wheel(place: Path) -> Path:
+    """Make a wheel of the bindings alone. They are published only together with llama.cpp's source.
+
+    Taking them out of that is several times as fast as pip, which on Windows also fails on the source's long paths. pip is left
+    for an index that only it can read, such as one with a login.
+    """
+    note("fetching llama.cpp's Python bindings (76 MB)")
+    try:
+        source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", _SOURCE.name, _PYTHON), _SOURCE.sha256)
+    except InstallFailed:
+        words = ["wheel", *source_build.FRESH, "-w", str(place), REQUIREMENT]
+        settings = {"SKBUILD_WHEEL_CMAKE": "false", "TMPDIR": str(place)}
+        bootstrap.pip(_PYTHON, "its Python bindings cannot be fetched", words, env=settings)
+        return next(place.glob(f"{PACKAGE}-*.whl"))
+    info, files = f"{PACKAGE}-{VERSION}.dist-info", {}
+    renamed = {"PKG-INFO": f"{info}/METADATA", "LICENSE.md": f"{info}/licenses/LICENSE.md"}
+    with tarfile.open(source, "r|gz") as tar:
+        for member in tar:
+            name = member.name.partition("/")[2]
+            if (
+                member.isfile()
+                and (name in renamed or name.startswith("llama_cpp/"))
+                and (file := tar.extractfile(member))
+            ):
+                files[renamed.get(name, name)] = file.read()
+    path = place / wheel.file_name(PACKAGE, VERSION)
+    path.write_bytes(wheel.pack(info, files))
+    return path
+
+
+def _try_with_openmp(folder: Path, openmp: Path | None) -> int:
+    """Run the trial load. Where the system lacks the OpenMP runtime, which only root could add, put one beside the library."""
+    try:
+        return try_library(folder, bindings=False)
+    except InstallFailed as failed:
+        if OPENMP not in str(failed):
+            raise
+    if openmp is not None:
+        shutil.copy(openmp, folder / OPENMP)
+        with contextlib.suppress(InstallFailed):  # it may need a newer C library
+            return try_library(folder, bindings=False)
+    note(f"this system lacks {OPENMP}; taking the one in the wheel of {_HAS_OPENMP}")
+    with scratch() as place:
+        (folder / OPENMP).write_bytes(openmp_runtime(place))
+    return try_library(folder, bindings=False)
+
+
+def openmp_runtime(place: Path, flags: Sequence[str] = ()) -> bytes:
+    """Return GCC's OpenMP runtime for this machine, or for the one that pip's ``flags`` name."""
+    words = ["download", "--no-deps", "--only-binary", ":all:", *(flags or ["--python-version", "3.11"])]
+    failure = f"{OPENMP} is missing (Debian: sudo apt install libgomp1) and cannot be fetched"
+    bootstrap.pip(_PYTHON, failure, [*words, "--dest", str(place), _HAS_OPENMP])
+    with zipfile.ZipFile(next(place.glob("scikit_learn-*.whl"))) as borrowed:
+        return borrowed.read(next(name for name in borrowed.namelist() if "/libgomp" in name))

@@ -1,0 +1,105 @@
+"""What an inviting node offers a newcomer of its own llama.cpp.
+
+The invite's line carries the hash of the offer, and the offer the hash of each file. The newcomer already runs the inviting
+node's meshd, so it may take this code as well. A running node never does: it takes only archives whose hashes are pinned.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Set
+from importlib import metadata
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from meshd.inference.llama_engine import location
+from meshd.install import llama
+from meshd.install.archives import this_platform
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.wheel import installed_wheel
+
+PATH: Final = "/llama"
+
+_MAX_COMPILED: Final = 100 << 20  # its wheel is kept in memory; only builds for CUDA and ROCm are larger
+# What a compiler may use of an x86 processor. Its other flags describe faults and virtualisation.
+_INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")
+
+Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+
+
+class LlamaOffer(msgspec.Struct, frozen=True):
+    """``wheel`` holds the bindings. The library is in it, compiled for a processor with ``features``, or in ``archive``."""
+
+    system: str
+    arch: str
+    version: str
+    wheel: Sha256
+    features: tuple[str, ...] = ()
+    archive: tuple[Sha256, ...] = ()
+    archive_name: str = ""
+    openmp: Sha256 | None = None
+
+    def misfit(self, system: str, arch: str, features: Set[str]) -> str:
+        """Return why the library does not run on a machine, or ""."""
+        if (system, arch) != (self.system, self.arch):
+            return f"it is for {self.system} on {self.arch}"
+        lacking = sorted(set(self.features) - features)
+        return f"it was compiled for a processor with {', '.join(lacking[:3])}" if lacking else ""
+
+
+def read_untrusted(data: bytes) -> LlamaOffer:
+    """Decode an offer. Raises InstallFailed."""
+    try:
+        return msgspec.json.decode(data[: 1 << 16], type=LlamaOffer)
+    except (ValueError, RecursionError) as error:
+        raise InstallFailed(f"its offer cannot be read ({error})") from None
+
+
+def processor_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
+    """Return the processor's instruction sets; none where the system does not list them."""
+    text = cpuinfo.read_text(encoding="utf-8", errors="replace") if cpuinfo.exists() else ""
+    arm, x86 = (" ".join(re.findall(rf"(?m)^{key}\s*:(.*)", text)).split() for key in ("Features", "flags"))
+    return {*arm, *filter(_INSTRUCTIONS.match, x86)} - {"evtstrm", "cpuid"}
+
+
+def own_offer() -> dict[str, bytes | Path]:
+    """Return this device's offer and then its files, by their hashes; nothing if it has nothing to pass on. Blocks."""
+    folder, machine = location.library_folder(), this_platform()
+    compiled, features = folder is not None and folder == location.compiled_folder(), processor_features()
+    unpacked = llama.unpacked() if folder == location.unpacked_folder() else None
+    try:
+        if folder is None or not (unpacked or (compiled and features and _size(folder) <= _MAX_COMPILED)):
+            return {}
+        version, wheel = metadata.version(llama.PACKAGE), installed_wheel(llama.PACKAGE, "llama_cpp")
+        openmp = next((path.read_bytes() for path in _openmp_files(folder)), b"")
+    except (OSError, metadata.PackageNotFoundError):
+        return {}
+    archive = {file.sha256: llama.downloads().folder / file.sha256 for file in (unpacked.files if unpacked else ())}
+    offer = LlamaOffer(
+        machine.system,
+        machine.arch,
+        version,
+        _hash(wheel),
+        features=tuple(sorted(features)) if compiled else (),
+        archive=tuple(archive),
+        archive_name=unpacked.name if unpacked else "",
+        openmp=_hash(openmp) if openmp else None,
+    )
+    return {**{_hash(data): data for data in (msgspec.json.encode(offer), wheel, openmp) if data}, **archive}
+
+
+def _openmp_files(folder: Path) -> list[Path]:
+    """A minimal Linux lacks the OpenMP runtime that the library links to."""
+    places = (folder, Path(f"/usr/lib/{this_platform().arch}-linux-gnu"), Path("/usr/lib64"), Path("/usr/lib"))
+    return [place / llama.OPENMP for place in places if (place / llama.OPENMP).is_file()]
+
+
+def _size(folder: Path) -> int:
+    return sum(path.lstat().st_size for path in folder.iterdir())
+
+
+def _hash(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
