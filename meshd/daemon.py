@@ -24,6 +24,7 @@ from meshd.config import Config, load
 from meshd.directory import Roster
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog, LineFormatter, takes
+from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.residency import ResidencyService
@@ -163,6 +164,7 @@ class Daemon:
 
         self.hosts = ModelHosts(roster, log, nursery, config=config, make=host_of)
         self.residency = ResidencyService(roster, log, config=config, hosts=self.hosts)
+        self.engines = EngineSupply(*common, config=config, models=lambda: (host.served.local for host in self.hosts))
         self.node = ThisNode(
             roster,
             log,
@@ -172,6 +174,7 @@ class Daemon:
             residency=self.residency,
             planner=self.planner,
             registry=instruments.registry,
+            engines=self.engines,
         )
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
@@ -189,6 +192,7 @@ class Daemon:
             "gossip": self.network.gossip.serve,
             "routes": self.route_share.serve,
             "http": partial(forward.take_over, self.app),
+            "engine": self.engines.serve,
             "invite": self.invites.serve,
         }
 
@@ -215,6 +219,7 @@ class Daemon:
         nursery.start_soon(self.read_key.run)
         nursery.start_soon(self.route_share.run, self.node.directory)
         nursery.start_soon(self.invites.run)
+        nursery.start_soon(self.engines.run)
         nursery.start_soon(notifier.run, self.node.summary)
         notifier.send(READY=1)  # HTTP is up; /readyz reports whether layers are served
         # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.

@@ -70,9 +70,14 @@ def require_engine(means: Means, name: str, engine: str) -> None:
     raise LocalError(f"{name} needs {library}, which is not installed here: run `{_installing(engine)}`{instead}")
 
 
+def engine_for_download(means: Means, *, gguf: bool) -> str:
+    """Return the engine that will compute a download. With torch alone, a GGUF is converted."""
+    return "llama" if gguf and means.engines != {"torch"} else "torch"
+
+
 def require_download(means: Means, name: str, gguf: bool, size_bytes: int) -> None:
-    """Refuse a download that could not be run. With torch alone, a GGUF is converted."""
-    require_engine(means, name, "llama" if gguf and means.engines != {"torch"} else "torch")
+    """Refuse a download that could not be run."""
+    require_engine(means, name, engine_for_download(means, gguf=gguf))
     if size_bytes > means.room_mb * MB:
         where = "this device" if means.room_mb == means.device_mb else "the room"
         raise DoesNotFit(

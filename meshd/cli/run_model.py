@@ -22,7 +22,15 @@ import typer
 
 from meshd import user_text
 from meshd.cli import ask, background, models
-from meshd.cli.choices import Means, ModelChoice, choices, require_download, require_engine, size_text
+from meshd.cli.choices import (
+    Means,
+    ModelChoice,
+    choices,
+    engine_for_download,
+    require_download,
+    require_engine,
+    size_text,
+)
 from meshd.cli.common import (
     Json,
     NodeUrl,
@@ -36,6 +44,7 @@ from meshd.cli.common import (
     text_of,
     typed,
 )
+from meshd.cli.install import add_engine
 from meshd.cli.loaded import foreign_urls, hive_of, order, reach
 from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of, waiting_for
 from meshd.client import Client, NoEntry
@@ -286,19 +295,38 @@ class Launch:
         model = self._store.find(self._store.name_of(base)) if named else None
         if model is None:
             source = recognise(base, known=[*served, *self._store.names()])
+            means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
             if (row := listed(base)) is not None:  # refuse without a network
                 gguf = bool(row.quantisation) and means.engines != {"torch"}
-                require_download(means, base, gguf, (row.gguf_mb if gguf else row.checkpoint_mb) * MB)
+                self._accept(base, gguf, (row.gguf_mb if gguf else row.checkpoint_mb) * MB)
             if self._settings.offline and not source.local:
                 raise LocalError(
                     f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`"
                 )
-            model = models.fetch(base, self._store, accept=partial(require_download, means, base), reuse=True)
-        require_engine(means, model.name, DTYPES[model.spec.dtype].engine)
+            model = models.fetch(base, self._store, accept=partial(self._accept, base), reuse=True)
+        engine = DTYPES[model.spec.dtype].engine
+        require_engine(self._with_engine(self.means(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
             raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
         twins = (name for name, its in served.items() if its["digest"] == model.spec.digest)
         return model.name + suffix if suffix else next(twins, model.name)
+
+    def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
+        """Refuse a download that could not be run, after adding the engine for one that fits."""
+        means = self.means()
+        if size_bytes <= means.room_mb * MB:
+            means = self._with_engine(means, engine_for_download(means, gguf=gguf))
+        require_download(means, name, gguf, size_bytes)
+
+    def _with_engine(self, means: Means, engine: str) -> Means:
+        """Install a missing engine, unless this device may not do so by itself."""
+        from meshd.hosting.engine_supply import forbidden
+
+        if engine in means.engines or forbidden(self._settings):
+            return means
+        _note("the engine for this model is missing; installing it")
+        add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
+        return self.means()
 
 
 def _load(room: Client, wanted: str, *, keep: bool) -> str:

@@ -302,8 +302,7 @@ class ServingService:
     async def _elect(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Take part in the election of this model's ranges, until cancelled."""
         if self.lacking:
-            self._log.emit("failed", level="warning", reason=self.lacking)
-            return
+            await self._await_engine(nursery, served)
         if self._config.layers is not None:
             settings = election_settings(self._config, served)
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
@@ -315,6 +314,16 @@ class ServingService:
             if self.served.stage.state != "failed" or self.assignment:
                 self.served.stage = OBSERVER
             self._show()
+
+    async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
+        """Stay an entry until the engine is installed (`engine_supply`)."""
+        self._log.emit("failed", level="warning", reason=self.lacking)
+        while self.lacking:
+            await trio.sleep(LOOK_S)
+        self.placement = await place(self._config, served, self.placement)
+        if self.served.text is None:  # a vocabulary that only the engine reads
+            nursery.start_soon(self._keep_starting_text, nursery, served)
+        self._show()
 
     async def _hold(self, workers: trio.Nursery, served: LocalModel) -> None:
         """Run the election and its engines, until cancelled."""

@@ -22,6 +22,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages import offers_that_fit
+from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.residency import ResidencyService
@@ -79,9 +80,10 @@ class ThisNode:
         residency: ResidencyService,
         planner: Planner,
         registry: CollectorRegistry,
+        engines: EngineSupply,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
-        self._hosts, self.residency = hosts, residency
+        self._hosts, self.residency, self._supply = hosts, residency, engines
         self.events, self.registry = log, registry
         self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory)
         self.rng: random.Random = random.SystemRandom()
@@ -166,6 +168,7 @@ class ThisNode:
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
+                *self._supply.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,
                 *self._clones.warnings,

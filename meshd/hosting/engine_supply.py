@@ -1,0 +1,203 @@
+"""Gets this node the engine that its models need while it runs, and passes llama.cpp's archives on to its neighbours.
+
+A neighbour is asked for a file by a hash that meshd or this device's owner has pinned, and nothing else is kept. So no member can
+make another run its code. The installation itself is `meshd install`, in a process of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from typing import Annotated, ClassVar, Final
+
+import trio
+from msgspec import Meta
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.errors import BadFrame, MeshdError, NotFound, NotReady
+from meshd.eventlog import EventLog
+from meshd.inference.engines import EngineKind, engine_of, forget_installed
+from meshd.install import archives, engines, llama
+from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
+from meshd.install.downloads import PIECE
+from meshd.install.shell import kill_tree
+from meshd.links.codec import Packed
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.store import LocalModel
+from meshd.vocabulary import NodeId, NodeStatus
+
+LOOK_S: Final = 1.0
+PIECE_S: Final = 10.0
+FILE_S: Final = 1800.0
+RETRY_S: Final = 60.0  # doubled after each failure
+MAX_RETRY_S: Final = 6 * 3600.0
+MAX_SENDING: Final = 2
+_PIECE_KIND: Final = "engine.piece"
+
+
+class ArchiveWanted(Packed, frozen=True):
+    """Asks for a file by its hash. The answer is its bytes, in the bodies of ``engine.piece`` messages."""
+
+    KIND: ClassVar[str] = "engine.archive"
+
+    sha256: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+
+
+def forbidden(config: Config) -> str:
+    """Return why this device may not add an engine by itself, or ""."""
+    if config.install_engine is False:
+        return "its settings forbid that (install_engine)"
+    if config.install_engine is None and config.offline:
+        return "it is set to stay offline"
+    return engines.why_not_by_itself()
+
+
+class EngineSupply:
+    """``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        models: Callable[[], Iterable[LocalModel | None]],
+    ) -> None:
+        self._roster, self._log, self._links = roster, log, links
+        self._config, self._models = config, models
+        self._sending = trio.CapacityLimiter(MAX_SENDING)
+        self.warnings: tuple[str, ...] = ()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        retry_at, pause_s = 0.0, RETRY_S
+        while True:
+            await trio.sleep(LOOK_S)
+            if self._lacking() and engines.is_being_added():
+                continue
+            if self._lacking():
+                forget_installed()  # somebody may have added it
+            if (kind := self._lacking()) is None:
+                self.warnings, retry_at, pause_s = (), 0.0, RETRY_S
+            elif reason := forbidden(self._config):
+                self.warnings = (f"this node does not run `meshd install {kind.choice}` by itself, because {reason}",)
+            elif trio.current_time() >= retry_at and not await self._install(kind, pause_s):
+                retry_at, pause_s = trio.current_time() + pause_s, min(2 * pause_s, MAX_RETRY_S)
+
+    def _lacking(self) -> EngineKind | None:
+        if self._config.capacity_mb == 0:  # it is to hold no layers
+            return None
+        kinds = (engine_of(model.spec.dtype) for model in self._models() if model and model.folder)
+        return next((kind for kind in kinds if not kind.installed), None)
+
+    async def _install(self, kind: EngineKind, pause_s: float) -> bool:
+        doing = f"this node is installing the engine {kind.choice}"
+        self._tell(doing)
+        if kind.choice == "gguf":
+            await self.fetch_archive()
+        try:
+            last = await self._run_installer(kind.choice, lambda line: self._tell(f"{doing}: {line}"))
+        except OSError as error:
+            last = str(error)
+        forget_installed()
+        if not kind.installed:
+            cause = last.removeprefix("meshd: ")
+            self._tell(
+                f"`meshd install {kind.choice}` failed, and is tried again in {pause_s:.0f} s: {cause}", "warning"
+            )
+        return kind.installed
+
+    def _tell(self, text: str, level: str = "info") -> None:
+        self.warnings = (text,)
+        self._log.emit("install", level=level, text=text)
+
+    async def _run_installer(self, choice: str, on_line: Callable[[str], None]) -> str:
+        """Run `meshd install`, and return its last line. Each of its steps has a deadline."""
+        words = ["install", choice, "--no-restart", "--state-dir", str(self._config.state)]
+        env = {
+            **os.environ,
+            "MESHD_LLAMA_MIRROR": self._config.llama_mirror or "",
+            "MESHD_LLAMA_ARCHIVE": self._config.llama_archive or "",
+            OFFER_VARIABLE: "",
+        }
+        command, last = [sys.executable, "-P", "-m", "meshd", *words], ""
+        process = await trio.lowlevel.open_process(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=env
+        )
+        assert process.stdout is not None  # noqa: S101 - it is a pipe
+        try:
+            async with process.stdout as output:
+                async for data in output:
+                    for last in filter(None, map(str.strip, data.decode(errors="replace").splitlines())):
+                        on_line(last)
+            await process.wait()
+        finally:
+            if process.returncode is None:
+                kill_tree(process.pid)
+                with trio.move_on_after(PIECE_S, shield=True):
+                    await process.wait()
+        return last
+
+    # --- archives between neighbours ------------------------------------------------------------------------------------
+
+    async def fetch_archive(self) -> None:
+        """Put the best pinned archive that neighbours have where `meshd install` finds it."""
+        machine = await trio.to_thread.run_sync(archives.this_platform)
+        for archive in archives.suitable(machine, self._config.llama_archive):
+            if all([await self._from_neighbours(file.sha256) for file in archive.files]):
+                return
+
+    async def _from_neighbours(self, sha256: str) -> bool:
+        if await trio.to_thread.run_sync(llama.downloads().find, sha256):
+            return True
+        for peer in [peer.node_id for peer in self._roster.directory.peers if peer.state is NodeStatus.ALIVE]:
+            name = self._roster.directory.label(peer)
+            try:
+                with trio.fail_after(FILE_S):
+                    await self._receive_untrusted(peer, sha256)
+            except (InstallFailed, OSError) as error:
+                self._log.emit("install", level="warning", text=f"the archive of {name} is not taken: {error}")
+            except (MeshdError, trio.TooSlowError):  # it has none, is away, or is of a release that passes none on
+                continue
+            else:
+                self._log.emit("install", text=f"llama.cpp's archive came from {name}")
+                return True
+        return False
+
+    async def _receive_untrusted(self, peer: NodeId, sha256: str) -> None:
+        with trio.fail_after(PIECE_S):
+            stream = await (await self._links.get(peer)).open(ArchiveWanted(sha256).message(), bulk=True)
+        try:
+            with llama.downloads().receiving(sha256) as incoming:
+                while True:
+                    with trio.fail_after(PIECE_S):
+                        piece = await stream.receive()
+                    if piece is None:
+                        return
+                    if piece.kind != _PIECE_KIND or not piece.body:
+                        raise BadFrame("expected a piece of an archive")
+                    await trio.to_thread.run_sync(incoming.write, piece.body)
+        finally:
+            stream.cancel()
+
+    async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve an ``engine.*`` stream."""
+        path = trio.Path(llama.downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
+        if not self._sending.available_tokens:
+            raise NotReady("this node is sending its archive to others")
+        try:
+            async with self._sending, await path.open("rb") as file:
+                with contextlib.suppress(trio.TooSlowError):
+                    while data := await file.read(PIECE):
+                        with trio.fail_after(PIECE_S):
+                            await stream.send(Message(_PIECE_KIND, {}, data))
+                    await stream.end()
+                    return
+        except OSError:
+            raise NotFound("this node has no such archive") from None
+        stream.cancel()
