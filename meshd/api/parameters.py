@@ -2,13 +2,16 @@
 
 A parameter is supported, an alias of a supported one, a reasoning option for the chat template, refused by name because it would
 change the answer, or ignored. Ignored parameters that would have changed the answer are returned, so that the answer can name
-them (``X-Mesh-Ignored``). A parameter without a row changes no answer. Pure.
+them (``X-Mesh-Ignored``). So are unknown ones, whose effect nobody here can judge. Pure.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from meshd.api.fields import Fields, shown
@@ -20,6 +23,8 @@ from meshd.inference.text.text import TemplateFacts
 MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
 MAX_STOPS: Final = 16
 MAX_STOP_CHARS: Final = 256
+_MAX_UNKNOWN: Final = 32  # names in the header; a proxy takes about 4 kB of headers
+_NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,8 +161,11 @@ def _thinks(_fields: Fields, template: TemplateFacts) -> bool:
 _Row = _Spelling | _Reasoning | _Refused | _Ignored
 
 _ROWS: Final[Mapping[str, _Row]] = {
-    "repeat_penalty": _Spelling("repetition_penalty"),
+    **dict.fromkeys(("repeat_penalty", "rep_pen"), _Spelling("repetition_penalty")),
     **dict.fromkeys(("max_completion_tokens", "n_predict", "num_predict"), _Spelling("max_tokens")),
+    **dict.fromkeys(("max_new_tokens", "max_output_tokens"), _Spelling("max_tokens")),
+    **dict.fromkeys(("stop_sequences", "stop_sequence", "stopping_strings", "stop_strings"), _Spelling("stop")),
+    **dict.fromkeys(("random_seed", "sampler_seed"), _Spelling("seed")),
     **dict.fromkeys(("enable_thinking", "thinking", "think", "reasoning", "reasoning_effort"), _Reasoning()),
     **dict.fromkeys(("thinking_budget", "thinking_token_budget", "thinking_budget_tokens"), _Reasoning()),
     **dict.fromkeys(("reasoning_budget", "reasoning_budget_tokens"), _Reasoning()),
@@ -201,12 +209,37 @@ _ROWS: Final[Mapping[str, _Row]] = {
 }
 
 
+_KNOWN: Final = frozenset(
+    {*_SUPPORTED, *_ROWS}
+    # read by the routes
+    | {"model", "messages", "prompt", "stream", "stream_options", "logprobs", "top_logprobs", "parallel_tool_calls"}
+    | {
+        "truncate",
+        "prefill_assistant",
+        "chat_template_kwargs",
+        "options",
+        "keep_alive",
+        "content",
+        "add_special",
+        "parse_special",
+    }
+    | {"tokens", "route", "kv", "drafts", "deadline_ms", "digest", "resume"}
+    # bookkeeping, caches and hardware
+    | {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
+    | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
+    | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
+    # settings of samplers that are refused or named when they are switched on
+    | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}
+    | {"dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"}
+)
+
+
 # --- reading a request ------------------------------------------------------------------------------------------------
 
 
 def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -> tuple[Fields, tuple[str, ...]]:
     """The request in supported spellings, with the template's variables as ``chat_template_kwargs``, and the names of ignored
-    parameters that would have changed the answer. Raises UnsupportedParameter for what is refused."""
+    parameters that would have changed the answer or are unknown. Raises UnsupportedParameter for what is refused."""
     if not fields.given("messages"):
         template = TemplateFacts()  # it is not used
     rows = list(_given(fields, dialect))
@@ -230,7 +263,20 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         for name, row, value in rows
         if isinstance(row, _Ignored) and not row.harmless(value) and row.matters(whole, template)
     ]
-    return whole, (*lost, *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+    return whole, (*lost, *_unknown(fields), *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+
+
+def _unknown(fields: Fields) -> Iterator[str]:
+    """The first names that mean nothing here, in characters that a header can hold."""
+    options = fields.get("options")
+    levels = {"": fields.document, "options.": options if isinstance(options, dict) else {}}
+    names = (
+        prefix + _NOT_IN_HEADER.sub("?", name[:40] or "?")
+        for prefix, level in levels.items()
+        for name, value in level.items()
+        if value is not None and name not in _KNOWN
+    )
+    return islice(names, _MAX_UNKNOWN)
 
 
 def refuse(fields: Fields, *names: str) -> None:
@@ -271,7 +317,11 @@ def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> boo
     """Set a supported parameter from an alias. Return False for a conflicting or invalid value."""
     if name == "max_tokens" and value in (-1, -2):  # llama.cpp's and Ollama's "as many as fit"
         value = MAX_TOKENS
-    known = fields.get(name) if fields.given(name) else changes.get(name)
+    known = changes.get(name, fields.get(name))
+    if name == "stop" and known is not None:  # front ends send several spellings at once; all of them stop
+        with suppress(CallerError):
+            both = (stop for stops in (known, value) for stop in _stops(Fields({name: stops}), name))
+            known, value = None, list(dict.fromkeys(both))
     if known is None:
         try:
             supported(Fields({name: value}), name, None)

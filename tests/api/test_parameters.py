@@ -43,10 +43,19 @@ def test_another_spelling_means_the_same(path: str, body: dict[str, Any], expect
 
 
 @pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("name", ["n_predict", "num_predict", "max_completion_tokens"])
+@pytest.mark.parametrize("name", ["n_predict", "num_predict", "max_completion_tokens", "max_new_tokens"])
 def test_other_spellings_of_the_longest_answer(path: str, name: str) -> None:
     request, ignored = sent(path, {name: 7})
     assert (request.max_tokens, ignored) == (7, [])
+
+
+@pytest.mark.parametrize(
+    "body", [{"stop_sequences": ["k"]}, {"stop": [], "stopping_strings": ["k"]}, {"stop": "k", "stop_sequences": ["x"]}]
+)
+def test_every_spelling_of_stop_strings_stops(body: dict[str, Any]) -> None:
+    with client(Rig(FakeChain(tuple(b"ok")))) as http:
+        answer = http.post("/v1/completions", json={"prompt": "hi", **body})
+    assert (answer.json()["choices"][0]["text"], answer.headers.get("x-mesh-ignored")) == ("o", None)
 
 
 def test_no_limit_is_the_rest_of_the_context() -> None:
@@ -74,6 +83,7 @@ IGNORED: list[tuple[dict[str, Any], list[str]]] = [
     ({"n_predict": 0}, ["n_predict"]),
     ({"options": {"mirostat": 2, "temperature": "hot"}}, ["options.temperature", "options.mirostat"]),
     ({"skip_special_tokens": False, "truncate_prompt_tokens": 5}, ["skip_special_tokens", "truncate_prompt_tokens"]),
+    ({"max_tokenz": 5, "options": {"heat": 1}, "ü\r\n,": 1, "unset": None}, ["max_tokenz", "options.heat", "????"]),
     ({"format": "json", "lora": [{"id": 0, "scale": 1}]}, ["format", "lora"]),
 ]
 
