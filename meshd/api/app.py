@@ -1,8 +1,8 @@
 """The HTTP application: the route table, request checks and handlers.
 
 Checks run in this order: Host and Origin, path, method, the key's right. Then `connection` reads the body and the handler runs. A
-request that this node cannot own is forwarded to one that can. The only state is two counts: owned requests and open event
-streams.
+request that this node cannot own is forwarded to one that can. The only state is what tenants hold: requests, event streams
+and the memory of their bodies.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from meshd.api import chain_api, sse, tensors, tokens, views
 from meshd.api.assets import assets
 from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
-from meshd.api.connection import Budget, RequestPlan, ResponseStyle
+from meshd.api.connection import RequestPlan, ResponseStyle
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.fields import Fields, read_json
-from meshd.api.guards import Guards, Right
+from meshd.api.guards import Guards, Right, stranger
+from meshd.api.intake import Intake
 from meshd.api.message import (
     Handler,
     HeadedWriter,
@@ -68,6 +70,7 @@ LOOK_S = 0.25
 _NAME_CHARS = 500
 _STORE_S = 1.0
 _ON_ITS_WAY = ("starting", "loading", "proving")
+_KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 _ABSENT = {  # paths that apps try; the nearest route would mislead them
@@ -78,8 +81,8 @@ _ABSENT = {  # paths that apps try; the nearest route would mislead them
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """An HTTP route. ``live``: an endless stream, so there is no HEAD. ``health``: answered on a reserve connection.
-    ``body_bytes`` None: the server's own limit."""
+    """An HTTP route. ``live``: an endless stream, so there is no HEAD. ``health``: answered on a reserve connection,
+    as all admin routes are. ``body_bytes`` None: JSON, within the server's own limit."""
 
     method: str
     path: str
@@ -114,6 +117,7 @@ class App:
         self.guards = guards or Guards()
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
+        self._intake = Intake()
         self._room = RoomDocument(node, lambda: self.in_flight)
         self._assets = assets()
         self._created = int(time.time())
@@ -184,7 +188,7 @@ class App:
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
         """Return a request's handler and body limit. Raises Forbidden, NotFound, WrongMethod, Unauthorized."""
         if allowed := self.guards.preflight(head):
-            return RequestPlan(0, partial(_preflight, allowed))
+            return RequestPlan(0, partial(_preflight, allowed), tenant=stranger(head))
         self.guards.page(head, authority)
         path = self._canonical(head.path)
         route = self._find(replace(head, path=path))
@@ -194,12 +198,26 @@ class App:
             known = replace(request, path=path, tenant=caller.tenant, right=caller.right, proven=caller.proven)
             return await self._handle(route, known, writer)
 
-        return RequestPlan(route.body_bytes, answer, health=route.health, live=route.live)
+        def recheck() -> None:
+            self.guards.access.confirm(caller, head, route.needs)
+
+        return RequestPlan(
+            route.body_bytes,
+            answer,
+            health=route.health or route.needs is Right.ADMIN,
+            live=route.live,
+            tenant=caller.tenant if route.needs or caller.keyed else stranger(head),
+            recheck=recheck if caller.keyed else None,
+        )
+
+    async def _run(self, route: Route, request: Request, writer: Writer) -> Response | None:
+        async with self._intake.admitted(request) if route.body_bytes is None else nullcontext():
+            return await route.handler(request, writer)
 
     async def _handle(self, route: Route, request: Request, writer: Writer) -> Response | None:
         """Run a route's handler. The 404 for a model that is only downloaded names the command that serves it."""
         try:
-            return await route.handler(request, writer)
+            return await self._run(route, request, writer)
         except NotServed as error:
             if (name := await self._downloaded(error.model)) is None:
                 raise
@@ -240,11 +258,11 @@ class App:
         return route
 
     async def take_over(self, request: Request, writer: Writer) -> Response | None:
-        """Answer a forwarded request. The forwarding node has checked its key. Raises MeshdError."""
+        """Answer a forwarded request. The forwarding node has checked its key and applied its rights. Raises MeshdError."""
         route = self._find(request)
         if route.needs is not Right.INFER:
             raise NotFound(f"{request.path[:200]} is not passed on")
-        return await route.handler(replace(request, passed_on=True), writer)
+        return await self._run(route, replace(request, passed_on=True, right=Right.ADMIN), writer)
 
     # --- requests that an entry owns ----------------------------------------------------------------------------------
 
@@ -265,8 +283,12 @@ class App:
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = read_json(request.body)
             model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
-            keep_s = read_keep_alive(fields, strict=False)
             named: list[tuple[str, str]] = []  # headers that are known once the parameters are read
+            if fields.given("keep_alive") and request.right < Right.ADMIN:
+                fields = fields.replaced({"keep_alive": None})
+                request = replace(request, body=fields.encoded())  # an entry that takes it over does not know the right
+                named.append(_KEEP_ALIVE_IGNORED)
+            keep_s = read_keep_alive(fields, strict=False)
 
             async def answer(way_out: Writer) -> Response | None:
                 while True:
@@ -289,8 +311,7 @@ class App:
                             raise
                     await trio.sleep(LOOK_S)
 
-            with self._owned.share() as share:
-                share.grow(1)
+            with self._owned.share(request.tenant, 1):
                 if not (generates and fields.flag("stream")):
                     return with_headers(await answer(writer), tuple(named))
                 every_s = sse.every_s(request.headers)
@@ -392,17 +413,20 @@ class App:
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):
                 return await service.answer(self._dispatch, translation, request, writer)
-            return json_response(translation | await self._preload(self._meant(model), keep_s))
+            if keep_s is None or request.right is Right.ADMIN:
+                return json_response(translation | await self._preload(self._meant(model), keep_s, request.tenant))
+            if keep_s:
+                await self._preload(self._meant(model), None, request.tenant)
+            return json_response(translation, headers=(_KEEP_ALIVE_IGNORED,))
 
         return handler
 
-    async def _preload(self, model: str, keep_s: float | None) -> Json:
+    async def _preload(self, model: str, keep_s: float | None, tenant: str) -> Json:
         """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
         self._digest_of(model)  # raises unless the model is served
         local = self._local(model)
         if local is not None and (keep_s != 0 or self._named(model)[0].whole):
-            with self._owned.share() as share:
-                share.grow(1)
+            with self._owned.share(tenant, 1):
                 async with local.using(keep_s, None):
                     pass
         return {"done_reason": "unload"} if keep_s == 0 else {}
@@ -519,8 +543,7 @@ class App:
         return Response(200, generate_latest(self._node.registry), (("Content-Type", CONTENT_TYPE_LATEST),))
 
     async def _events(self, request: Request, writer: Writer) -> None:
-        with self._streams.share() as share:
-            share.grow(1)
+        with self._streams.share(request.tenant, 1):
             await stream_events(self._node.events, request, writer)
 
     # --- tools and administration -------------------------------------------------------------------------------------

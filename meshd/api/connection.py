@@ -4,6 +4,9 @@ Requests are served in sequence. This module handles framing (h11), client timeo
 after a rejection. The `Application` picks the body limit and handler from the request head. A failure or shutdown is reported in
 an error document or a stream's last event.
 
+Tenants share connections and the memory for bodies by the rule of `budget`. A connection that waits for its client yields its
+slot to a new request, unless it is the owner's answer that waits. An answer ends when its key does.
+
 A waiting client that half-closes counts as disconnected: no notable HTTP client does that and stays.
 """
 
@@ -11,16 +14,17 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 import h11
 import trio
 
+from meshd.api.budget import OWNER, Budget
 from meshd.api.message import (
     Handler,
     Headers,
@@ -40,7 +44,6 @@ from meshd.system.socket_owner import Address, socket_owner
 from meshd.vocabulary import MB
 
 # --- limits -----------------------------------------------------------------------------------------------------------
-# Pure. Context managers acquire and release every counter, so none can leak.
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,43 +68,6 @@ class HttpLimits:
     write_s: float = 30.0
     linger_s: float = 2.0
     grace_s: float = 5.0
-
-
-class Budget:
-    """A bounded amount that several holders share. ``what`` names it in the refusal."""
-
-    def __init__(self, limit: int, what: str) -> None:
-        self._limit = limit
-        self._what = what
-        self.used = 0
-
-    @contextmanager
-    def share(self) -> Iterator[Share]:
-        """Yield a share that is released on exit."""
-        share = Share(self)
-        try:
-            yield share
-        finally:
-            self.used -= share.taken
-
-    def take(self, amount: int) -> None:
-        """Reserve ``amount``, or raise Busy."""
-        if self.used + amount > self._limit:
-            raise Busy(f"this node has no room for more {self._what} now")
-        self.used += amount
-
-
-class Share:
-    """What one holder has taken of a `Budget`."""
-
-    def __init__(self, budget: Budget) -> None:
-        self._budget = budget
-        self.taken = 0
-
-    def grow(self, amount: int) -> None:
-        """Take more, or raise Busy and take nothing."""
-        self._budget.take(amount)
-        self.taken += amount
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
@@ -133,6 +99,8 @@ class Outgoing:
         self._started = False
         self._events = False
         self._torn = False  # part of a write was lost
+        self.blocked_since: float | None = None  # while the client does not read
+        self._writing = trio.CancelScope()
 
     @property
     def started(self) -> bool:
@@ -183,9 +151,20 @@ class Outgoing:
             view = view[_WRITE_BYTES:]
             if self._transport.pending:  # rare: a token's event fits into every buffer
                 self._torn = bool(view)  # if it is cancelled here
-                with trio.fail_after(self._write_s):
-                    await self._transport.drain()
+                await self._drain()
         self._torn = False
+
+    async def _drain(self) -> None:
+        self.blocked_since = trio.current_time()
+        try:
+            with trio.fail_after(self._write_s) as self._writing:
+                await self._transport.drain()
+        finally:
+            self.blocked_since = None
+
+    def give_up(self) -> None:
+        """Let a blocked write time out now."""
+        self.blocked_since, self._writing.deadline = None, -math.inf
 
 
 # --- one connection ---------------------------------------------------------------------------------------------------
@@ -197,18 +176,23 @@ _READ_AHEAD_BYTES = 64 * 1024  # what a client may send ahead of its answer befo
 _TLS_HANDSHAKE = b"\x16\x03"
 _FIRST_S = 0.25  # a new client should start sending within this time
 _CROWDED_HEADER_S = 2.0  # header timeout for connections on a reserve slot
+_RECHECK_S = 1.0  # how soon an answer notices that its key has ended
+_CHUNKS_A_TURN = 32  # one read may hold thousands of tiny chunks
 LAST_WORDS_S = 1.0  # write timeout for the error that aborts an answer
 
 
 @dataclass(frozen=True, slots=True)
 class RequestPlan:
     """How to handle a request, decided from its head. ``body_bytes`` None: the server's own limit. ``health``: answered even on a
-    reserve slot. ``live``: never ends by itself, so a shutdown does not wait for it."""
+    reserve slot. ``live``: never ends by itself, so a shutdown does not wait for it. ``recheck`` raises MeshdError once the
+    caller has lost its right."""
 
     body_bytes: int | None
     answer: Handler
     health: bool = False
     live: bool = False
+    tenant: str = OWNER
+    recheck: Callable[[], None] | None = None
 
 
 class Application(Protocol):
@@ -254,6 +238,7 @@ class Connection:
         app: Application,
         limits: HttpLimits,
         bodies: Budget,
+        slots: Budget,
         *,
         place: Callable[[], Awaitable[bool]] | None,
     ) -> None:
@@ -261,7 +246,8 @@ class Connection:
         self._stream = stream
         self._app = app
         self._limits = limits
-        self._bodies = bodies
+        self._bodies, self._slots = bodies, slots
+        self._for_owner = False  # the running request is the owner's
         self._place = place
         self.crowded = place is not None
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes)
@@ -289,26 +275,33 @@ class Connection:
             self._waiting.cancel()
 
     def spare(self, now: float) -> bool:
-        """True if the connection can be evicted: it is between requests, or its first request, a head or a body is overdue."""
-        if self._due is not None:
-            return now > self._due
+        """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
+        if (due := self._client_due) is not None:
+            return now > due
         return self.idle_since is not None and (not self._first or now - self.idle_since > _FIRST_S)
+
+    @property
+    def _client_due(self) -> float | None:
+        blocked_since = None if self._out is None or self._for_owner else self._out.blocked_since
+        return self._due if blocked_since is None else blocked_since + _FIRST_S
 
     @property
     def waits(self) -> bool:
         """True while it waits for its client."""
-        return self.idle_since is not None or self._due is not None
+        return self.idle_since is not None or self._client_due is not None
 
     @property
     def waits_since(self) -> float:
         """When a spare connection became idle."""
-        return self.idle_since or self._due or 0.0
+        return self.idle_since or self._client_due or 0.0
 
     def drop(self) -> None:
         """Evict a spare connection to free its slot."""
         self.finish()
         self.dropped, self._due = True, None
         self._waiting.cancel()
+        if self._out is not None:
+            self._out.give_up()
 
     async def run(self) -> None:
         """Serve until either side is done."""
@@ -323,7 +316,7 @@ class Connection:
     async def _exchange(self) -> bool:
         """One request and its answer; True if another may follow."""
         out = self._out = Outgoing(self._stream, self._h11, self._limits.write_s)
-        out.close = self.crowded
+        out.close, self._for_owner = self.crowded, False
         try:
             event = await self._read_head()
             if event is None:
@@ -352,14 +345,23 @@ class Connection:
         )
         out.style = self._app.style(request)
         plan = self._app.plan(request, authority)
-        if self._place is not None and self.crowded and not plan.health:
-            if not await self._place():
-                raise Busy("this node has no free connection now; health checks are still answered")
-            self.crowded = False
-            out.close = self._finishing
-        with self._bodies.share() as share:
+        self._for_owner = plan.tenant == OWNER
+        with self._slots.share(plan.tenant) as slot, self._bodies.share(plan.tenant) as share:
+            try:
+                slot.grow(0 if self._for_owner else 1)
+            except Busy:
+                if not plan.health:
+                    raise
+                self.finish()
+            if self._place is not None and self.crowded and not plan.health:
+                if not await self._place():
+                    raise Busy("this node has no free connection now; health checks are still answered")
+                self.crowded = False
+                out.close = self._finishing
             limit = self._limits.body_bytes if plan.body_bytes is None else plan.body_bytes
             body = await self._read_body(limit, headers, share.grow)
+            if plan.recheck is not None:  # a body can take minutes
+                plan.recheck()
             await self._run_handler(plan, replace(request, body=body), out)
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -406,7 +408,9 @@ class Connection:
         started = trio.current_time()
         self._waiting = trio.CancelScope(deadline=started + self._limits.body_s)
         with self._waiting, self._expecting():
-            while True:
+            for turn in itertools.count(1):
+                if turn % _CHUNKS_A_TURN == 0:
+                    await trio.lowlevel.checkpoint()
                 self._due = started + _FIRST_S + len(body) / self._limits.body_rate
                 event = self._next_event()
                 if isinstance(event, h11.Data):
@@ -451,8 +455,9 @@ class Connection:
     # --- answering ----------------------------------------------------------------------------------------------------
 
     async def _run_handler(self, plan: RequestPlan, request: Request, out: Outgoing) -> None:
-        """Run the handler; cancel it if the client leaves, or when a shutdown waits no longer."""
+        """Run the handler; cancel it if the client leaves or loses its right, or when a shutdown waits no longer."""
         left = done = usable = False
+        ended: MeshdError | None = None
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
@@ -461,16 +466,28 @@ class Connection:
                 left = True
                 nursery.cancel_scope.cancel()
 
+            async def recheck(check: Callable[[], None]) -> None:
+                nonlocal ended
+                try:
+                    while True:
+                        await trio.sleep(_RECHECK_S)
+                        check()
+                except MeshdError as error:
+                    ended = error
+                    nursery.cancel_scope.cancel()
+
             nursery.start_soon(watch)
+            if plan.recheck is not None:
+                nursery.start_soon(recheck, plan.recheck)
             self._running, self._live = nursery.cancel_scope, plan.live
             nursery.cancel_scope.deadline = self._handler_ends()
             usable = await _guarded(plan, request, out)
             done = True
             nursery.cancel_scope.cancel()
         self._running = None
-        if not (left or done or plan.live):
+        if not (left or done) and (ended or not plan.live):
             with trio.move_on_after(LAST_WORDS_S):
-                usable = await _tell(out, NotReady("this node stops; another one can go on with the answer"))
+                usable = await _tell(out, ended or NotReady("this node stops; another one can go on with the answer"))
         if left or not usable or out.unfinished:
             raise _Gone
 
@@ -504,7 +521,8 @@ class Connection:
         await out.respond_error(error)
         if not unread or self.dropped:
             return
-        with trio.move_on_after(self._limits.linger_s):
+        self._due = trio.current_time() + _FIRST_S
+        with trio.move_on_after(self._limits.linger_s) as self._waiting, self._expecting():
             await self._stream.send_eof()
             while await self._stream.receive_some(_READ_BYTES):
                 pass

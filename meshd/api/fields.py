@@ -5,9 +5,12 @@ Pure. ``null`` always means "not given". Booleans, numbers and strings are not c
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final
 
 from meshd.errors import CallerError
@@ -18,26 +21,70 @@ MAX_DEPTH: Final = 64
 _TOO_DEEP: Final = f"the body is nested too deeply: at most {MAX_DEPTH} lists and objects may lie inside one another"
 
 
+# Parsing costs time and memory for each value, so the characters that mark values are counted first. Those in strings count too,
+# however they are escaped, because a string may hold JSON that is parsed in turn (a tool call's arguments).
+MAX_BRACKETS: Final = 1 << 16
+MAX_COMMAS: Final = 1 << 19
+MAX_QUOTES: Final = 1 << 19
+_MARKS: Final = (  # the characters, their name, their limit, and the bytes that each stands for once it is parsed
+    (b"[{", "opening brackets", MAX_BRACKETS, 128),
+    (b",", "commas", MAX_COMMAS, 32),
+    (b'"', "quotation marks", MAX_QUOTES, 16),
+)
+_ESCAPED_MARK: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
+MAX_FIELDS: Final = 1 << 14  # of one object
+MAX_FRACTIONS: Final = 1 << 14  # numbers that are not whole; writing one again costs as much as twenty token ids
+_MAX_DIGITS: Final = 400  # more than a float has; the time to convert an integer grows with the square of its digits
+_DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
+
+
+def parsed_bytes(body: bytes) -> int:
+    """Estimate the memory that a body takes once it is parsed. Raises CallerError if it holds too many values."""
+    total, plain = 2 * len(body), body.replace(b"\0", b"")  # UTF-16 has zeros between the characters
+    escaped = plain.lower() if _ESCAPED_MARK.search(plain) else b""
+    for marks, name, most, each in _MARKS:
+        count = sum(body.count(mark) + escaped.count(b"\\u%04x" % mark) for mark in marks)
+        if count > most:
+            raise CallerError(f"the body holds too many values: it has {count} {name}, and at most {most} are allowed")
+        total += count * each
+    return total
+
+
 def read_json(body: bytes) -> Fields:
     """The object in a request's body. Raises CallerError."""
+    if len(body) > MAX_BRACKETS:
+        parsed_bytes(body)
+    long_digits = b"0" * _MAX_DIGITS in body.translate(_DIGITS_AS_ZEROS, b"\0")
+    fraction, integer = partial(_fraction, itertools.count(1)), _short_integer if long_digits else None
     try:
-        document = json.loads(body, parse_constant=_no_constant)
+        document = json.loads(body, parse_constant=_no_constant, parse_float=fraction, parse_int=integer)
     except RecursionError:
         raise CallerError(_TOO_DEEP) from None
     except ValueError as error:
         raise CallerError(f"the body is not JSON: {error}") from None
     if not isinstance(document, dict):
         raise CallerError("the body must be a JSON object")
-    if body.count(b"[") + body.count(b"{") > MAX_DEPTH:  # cheap precheck: most bodies are long and flat
-        _check_depth(document)
+    _check_shape(document)
     return Fields(document)
 
 
-def _check_depth(document: object) -> None:
-    """Raise CallerError for a document that parsed but is too deep to serialise into a message."""
-    level = [document]
+def _fraction(counter: Iterator[int], text: str) -> float:
+    if next(counter) > MAX_FRACTIONS:
+        raise CallerError(f"the body holds too many values: at most {MAX_FRACTIONS} numbers may be fractions")
+    return float(text)
+
+
+def _short_integer(digits: str) -> int:
+    if len(digits) > _MAX_DIGITS + 1:
+        raise CallerError(f"the body holds a number of {len(digits)} digits; at most {_MAX_DIGITS} are allowed")
+    return int(digits)
+
+
+def _check_shape(document: object) -> None:
+    """Raise CallerError for a document that parsed but is too deep to serialise into a message, or too wide."""
+    level, containers = [document], {list, dict}
     for _ in range(MAX_DEPTH):
-        level = [inner for outer in level for inner in _items(outer) if isinstance(inner, list | dict)]
+        level = [inner for outer in level if outer for inner in _items(outer) if type(inner) in containers]
         if not level:
             return
     raise CallerError(_TOO_DEEP)
@@ -45,6 +92,8 @@ def _check_depth(document: object) -> None:
 
 def _items(container: object) -> Iterable[object]:
     if isinstance(container, dict):
+        if len(container) > MAX_FIELDS:
+            raise CallerError(f"the body holds an object of {len(container)} fields; at most {MAX_FIELDS} are allowed")
         return container.values()
     return container if isinstance(container, list) else ()
 
@@ -95,6 +144,10 @@ class Fields:
     def replaced(self, changes: Mapping[str, Any]) -> Fields:
         """The same object with other values."""
         return Fields({**self._document, **changes}, self._prefix)
+
+    def encoded(self) -> bytes:
+        """The object as a body. Unlike `dump_json` it keeps lone surrogates, so that its reader can refuse them by name."""
+        return json.dumps(self._document, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "backslashreplace")
 
     def param(self, name: str) -> str:
         """The name as errors spell it."""

@@ -150,6 +150,7 @@ class Caller:
     right: Right = Right.NONE
     tenant: str = ""
     proven: bool = True
+    keyed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +170,7 @@ class Access:
         """Return who asks. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
         key = self.key_of(request)
         if key is not None and key.right >= needs:
-            return Caller(key.right, key.tenant)
+            return Caller(key.right, key.tenant, keyed=True)
         keyless, given = self._keyless(request), _given_keys(request.headers)
         link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
         if link_ended and keyless.right is Right.INFER:  # behind a proxy that adds no header
@@ -188,6 +189,11 @@ class Access:
             problem += ", since only the node's own user and root may do this without one"
         raise key_refused(problem)
 
+    def confirm(self, caller: Caller, request: Request, needs: Right) -> None:
+        """Raise KeyRefused if the key that a running request came with has ended."""
+        if self.caller(request, needs).tenant != caller.tenant:
+            raise KeyRefused("the key of this request has expired or was revoked")
+
     def _keyless(self, request: Request) -> Caller:
         if self.open_all:
             return Caller(Right.ADMIN)
@@ -198,7 +204,7 @@ class Access:
         return Caller(Right.INFER, f"user {request.user} of {self.device}")
 
     def _stranger(self, request: Request) -> Caller:
-        return Caller(Right.READ if self.open_read else Right.NONE, f"address {request.client}")
+        return Caller(Right.READ if self.open_read else Right.NONE, stranger(request))
 
     def key_of(self, request: Request) -> ApiKey | None:
         """Return the request's valid key, if it has one."""
@@ -211,6 +217,11 @@ class Access:
             if hmac.compare_digest(key.digest, digest):
                 found = key
         return found
+
+
+def stranger(request: Request) -> str:
+    """Return the tenant of a caller that has shown nothing but its address."""
+    return f"address {request.client}"
 
 
 def key_refused(problem: str) -> KeyRefused:

@@ -15,7 +15,8 @@ from collections.abc import Iterable, Sequence
 
 import trio
 
-from meshd.api.connection import LAST_WORDS_S, Application, Budget, Connection, HttpLimits
+from meshd.api.budget import Budget
+from meshd.api.connection import LAST_WORDS_S, Application, Connection, HttpLimits
 from meshd.errors import LocalError
 from meshd.vocabulary import Endpoint
 
@@ -69,6 +70,7 @@ class HttpServer:
         self._listeners = list(listeners)
         self._limits = limits or HttpLimits()
         self._bodies = Budget(self._limits.all_bodies_bytes, "request bodies")
+        self._slots = Budget(self._limits.connections, "connections")  # held by requests that are not the owner's
         self._connections: set[Connection] = set()
         self._accepting = trio.CancelScope()
         self._everything = trio.CancelScope()
@@ -150,7 +152,7 @@ class HttpServer:
             await trio.aclose_forcefully(stream)
             return
         place = self._place if crowded else None
-        connection = Connection(stream, self._app, self._limits, self._bodies, place=place)
+        connection = Connection(stream, self._app, self._limits, self._bodies, self._slots, place=place)
         self._connections.add(connection)
         try:
             await connection.run()

@@ -1,0 +1,81 @@
+"""A body below the size limit cannot hold up the event loop, or take memory without a bound."""
+
+import json
+from contextlib import AsyncExitStack
+
+import pytest
+import trio
+import trio.testing
+
+from meshd.api.fields import MAX_BRACKETS, MAX_COMMAS, read_json
+from meshd.api.intake import Intake
+from meshd.api.message import Request
+from meshd.errors import Busy, CallerError
+from tests.api.rig import Rig, client
+
+LISTS = "[" + "[]," * MAX_BRACKETS + "[]]"
+COSTLY = [
+    LISTS,
+    "9" * 4000,
+    *map(json.dumps, (LISTS, [1] * 2 * MAX_COMMAS, [0.1] * 20_000, dict.fromkeys(range(20_000)))),
+]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("value", COSTLY, ids=len)
+def test_costly_values_are_refused_before_they_are_made(value, encoding):
+    with pytest.raises(CallerError, match="at most"):
+        read_json(f'{{"x": {value}}}'.encode(encoding))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_escapes_do_not_hide_the_values_of_json_inside_a_string(encoding):
+    with pytest.raises(CallerError, match="opening brackets"):
+        read_json(json.dumps({"arguments": LISTS}).replace("[", "\\u005B").encode(encoding))
+
+
+def test_what_people_really_send_is_read():
+    code = json.dumps({"a": [1, 2], "b": {"c": "d"}}) * 10_000
+    document = {"prompt": list(range(262_144)), "code": code, "pi": "3" * 5000, "seed": 2**63 - 1}
+    assert read_json(json.dumps(document).encode()).document == document
+
+
+def test_every_dialect_refuses_too_many_values():
+    paths = ["/chain", "/v1/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens", "/api/chat"]
+    with client(Rig()) as http:
+        for path in paths:
+            answer = http.post(path, content=f'{{"prompt": "hi", "x": {LISTS}}}')
+            assert (answer.status_code, "too many values" in answer.text) == (400, True), path
+
+
+def test_large_bodies_are_read_one_at_a_time_and_tenants_take_turns():
+    intake, read = Intake(), []
+
+    async def send(tenant):
+        async with intake.admitted(Request("POST", "/", body=b" " * 1_000_000, tenant=tenant)):
+            read.append((tenant, trio.current_time()))
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for tenant in "aaaab":
+                nursery.start_soon(send, tenant)
+                await trio.testing.wait_all_tasks_blocked()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.01))
+    assert "".join(tenant for tenant, _ in read) == "abaaa"
+    assert len({when for _, when in read}) == 5
+
+
+def test_parsed_bodies_count_by_their_memory_and_not_by_their_size():
+    dense = b"{}," * MAX_BRACKETS
+
+    async def main():
+        intake = Intake()
+        async with AsyncExitStack() as running:
+            for _ in range(10):
+                await running.enter_async_context(intake.admitted(Request("POST", "/", body=dense, tenant="a")))
+            with pytest.raises(Busy):
+                await running.enter_async_context(intake.admitted(Request("POST", "/", body=dense, tenant="a")))
+            await running.enter_async_context(intake.admitted(Request("POST", "/", body=dense)))
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
