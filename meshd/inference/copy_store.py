@@ -136,6 +136,11 @@ class CopyStore:
     def used_bytes(self) -> int:
         return sum(copy.nbytes for copy in self._copies.values())
 
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest copy that still grows."""
+        return max((copy.nbytes for copy in self._copies.values() if not copy.ended), default=0)
+
     def get(self, session: SessionId) -> Copy | None:
         return self._copies.get(session)
 
@@ -200,8 +205,9 @@ class CopyStore:
 
     def used(self, session: SessionId) -> None:
         """The session was restored. When several take over at once, its copy is the first to give way."""
-        self._copies = {session: self._copies[session], **self._copies}
-        self._copies[session].ended = True
+        if copy := self._copies.get(session):  # else it gave way to the session already
+            self._copies = {session: copy, **self._copies}
+            copy.ended = True
 
     def trim(self) -> None:
         """Give up copies until they fit beside the sessions: ended ones first, then the newest."""

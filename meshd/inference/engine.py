@@ -269,6 +269,7 @@ class EngineInfo:
     rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
     layout: str = ""  # names the format of its copies; "": it makes none
     pairs: bool = False  # it implements `Pairing`
+    kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +324,11 @@ class Engine(Protocol):
 
     def drop(self, session: SessionId) -> None:
         """Free all ranges of an ended session, except its cached prompt. Never blocks or fails."""
+        ...
+
+    def resize_kv(self, kv_bytes: int) -> None:
+        """Change the KV budget. Caches give way at once, and running sessions when they grow. `EngineInfo.kv_tokens` follows
+        shortly. Never waits, never fails."""
         ...
 
     async def export(self, ask: Export) -> Exported:

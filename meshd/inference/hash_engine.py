@@ -14,7 +14,7 @@ import math
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import accumulate, compress
@@ -43,8 +43,9 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.masks import Masks, byte_table
-from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of, usable_tokens
+from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, cache_budget, chain_of, usable_tokens
 from meshd.inference.scheduler import Rate
+from meshd.kv_budget import tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 # --- sampling ---------------------------------------------------------------------------------------------------------
@@ -229,7 +230,7 @@ class HashSessions:
         bytes_per_token_layer: int,
         prefixes: PrefixCache[HashState] | None = None,
     ) -> None:
-        self.prefixes: PrefixCache[HashState] = PrefixCache(kv_bytes // 2, 3600.0) if prefixes is None else prefixes
+        self.prefixes: PrefixCache[HashState] = PrefixCache(kv_bytes, 3600.0) if prefixes is None else prefixes
         self._prompts: dict[tuple[SessionId, LayerRange], PrefixKeys] = {}
         self.stage = stage
         self.held = held
@@ -239,7 +240,7 @@ class HashSessions:
         self._used_bytes = 0
         self._masks = Masks(VOCABULARY, byte_table)
         self.copies = CopyStore(
-            stage.name, HashFormat(), lambda: kv_bytes - self._used_bytes - self.prefixes.used_bytes
+            stage.name, HashFormat(), lambda: self.kv_total_bytes - self._used_bytes - self.prefixes.used_bytes
         )
 
     def __len__(self) -> int:
@@ -372,6 +373,13 @@ class HashSessions:
             self.prefixes.keep(chain, state.copy(chain.tokens), size_of(chain.tokens), state.used_at)
             self.prefixes.release(self._used_bytes + self.prefixes.used_bytes - self.kv_total_bytes)
 
+    def resize(self, kv_bytes: int, cache_bytes: int) -> None:
+        """Change the budgets. Sessions keep what they were granted."""
+        self.kv_total_bytes = kv_bytes
+        self.prefixes.resize(cache_bytes)
+        self.prefixes.release(self._used_bytes + self.prefixes.used_bytes - kv_bytes)
+        self.copies.trim()
+
     def evict(self, session: SessionId, layers: LayerRange) -> None:
         """Forget one state, as memory pressure would."""
         if (session, layers) in self._states:
@@ -485,8 +493,9 @@ class HashEngine:
             layers,
             kv_bytes=kv_bytes,
             bytes_per_token_layer=max(1, spec.kv_bytes_per_token_layer),
-            prefixes=PrefixCache(kv_bytes // 2 if prefix_bytes is None else min(kv_bytes, prefix_bytes), prefix_ttl_s),
+            prefixes=PrefixCache(cache_budget(kv_bytes, prefix_bytes, standby=False), prefix_ttl_s),
         )
+        self._prefix_bytes, self._standby = prefix_bytes, False
         self.step_ms = step_ms
         self._max_batch = max_batch
         layer_ms = step_ms / spec.num_layers
@@ -500,6 +509,7 @@ class HashEngine:
             generation=generation,
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms,
+            kv_tokens=tokens_held(spec, layers, kv_bytes),
         )
         self._working = False
         self._waiting: list[_Job] = []
@@ -586,12 +596,19 @@ class HashEngine:
                 job.finish(NeedRows(0))
         self._sessions.drop(session)
 
+    def resize_kv(self, kv_bytes: int) -> None:
+        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))
+        self._info = replace(self._info, kv_tokens=tokens_held(self._info.spec, self._info.layers, kv_bytes))
+
     async def export(self, ask: Export) -> Exported:
         await trio.lowlevel.checkpoint()
         return self._sessions.export(ask)
 
     async def begin_copy(self, ask: BeginCopy) -> int:
         self._check_held(ask.layers)
+        if not self._standby:
+            self._standby = True
+            self.resize_kv(self._sessions.kv_total_bytes)
         return self._sessions.copies.begin(ask)
 
     async def store(self, ask: StorePiece) -> int:

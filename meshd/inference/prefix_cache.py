@@ -70,6 +70,14 @@ def usable_tokens(ids: bytes) -> int:
     return max(0, len(ids) // ID_BYTES - 1)
 
 
+def cache_budget(kv_bytes: int, asked_bytes: int | None, *, standby: bool) -> int:
+    """The most of a KV budget that the cache may take while sessions leave it free. Unless the operator asked for a size, that is
+    all of it, or half on a ``standby``, which also keeps the copies of other nodes' sessions."""
+    if asked_bytes is not None:
+        return min(kv_bytes, asked_bytes)
+    return kv_bytes // 2 if standby else kv_bytes
+
+
 @dataclass(slots=True)
 class _Entry(Generic[Kept]):
     chain: PrefixKeys
@@ -98,6 +106,11 @@ class PrefixCache(Generic[Kept]):
         """False if the cache is disabled."""
         return self._budget_bytes > 0
 
+    def resize(self, budget_bytes: int) -> None:
+        """Change the budget, and evict what exceeds it."""
+        self._budget_bytes = budget_bytes
+        self.release(self.used_bytes - budget_bytes)
+
     def find(self, chain: PrefixKeys, now: float) -> tuple[Kept, int] | None:
         """Return the state with the longest prefix of ``chain``, and that prefix's length."""
         for index in reversed(range(len(chain.keys))):
@@ -106,6 +119,10 @@ class PrefixCache(Generic[Kept]):
                 entry = self._use(next(reversed(holders)), now)
                 return entry.state, chain.tokens_at(index)
         return None
+
+    def holds(self, state: Kept) -> bool:
+        """Whether a state that `find` returned is still here."""
+        return any(entry.state is state for entry in self._entries.values())
 
     def fitting(self, chain: PrefixKeys, size_of: Callable[[int], int]) -> PrefixKeys:
         """Return the longest prefix of ``chain`` within the budget. ``size_of`` maps tokens to bytes."""

@@ -273,7 +273,7 @@ def test_what_cannot_fit_is_refused_before_a_process_exists() -> None:
     weights = 4 * 50 * MB + 10 * MB
     fits = WorkerOptions(memory_bytes=RUNTIME + weights + 64 * MB, kv_bytes=256 * MB)
     config = config_for(Path("/m"), SPEC, WHOLE, fits)
-    assert (config.kv_budget_bytes, config.private_budget_bytes) == (64 * MB, 0)
+    assert (config.kv_budget_bytes, config.private_budget_bytes) == (64 * MB, 48 * MB)
     roomy = config_for(Path("/m"), SPEC, WHOLE, WorkerOptions(memory_bytes=RUNTIME + weights + 300 * MB))
     assert (roomy.kv_budget_bytes, roomy.private_budget_bytes) == (256 * MB, 44 * MB)
     small = WorkerOptions(memory_bytes=RUNTIME + weights - 5 * MB)

@@ -265,23 +265,13 @@ class Context:
         tap.seen |= 2
         return bool(tap.goes_on)
 
-    def forget(self, sequence: int, start: int = 0) -> None:
-        """Free a sequence's cells from position ``start`` on, unless another sequence shares them."""
-        lib.llama_memory_seq_rm(self._memory, sequence, start, -1)
+    def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
+        """Free a sequence's cells from position ``start`` on, up to ``end`` if given, unless another sequence shares them."""
+        lib.llama_memory_seq_rm(self._memory, sequence, start, end)
 
     def share(self, source: int, sequence: int, start: int, end: int = _MANY) -> None:
         """Give ``sequence`` the cells that ``source`` has for positions ``[start, end)``. Nothing is copied."""
         lib.llama_memory_seq_cp(self._memory, source, sequence, start, end)
-
-    def save(self) -> Array:
-        """All sequences' keys and values."""
-        data = np.empty(lib.llama_state_get_size(self._handle), np.uint8)
-        return data[: lib.llama_state_get_data(self._handle, data.ctypes.data_as(_U8), len(data))]
-
-    def restore(self, data: Array) -> None:
-        """Replace the KV cache with the output of `save`, compacted in the same order."""
-        if not lib.llama_state_set_data(self._handle, data.ctypes.data_as(_U8), len(data)):
-            raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
 
     def read_sequence(self, sequence: int) -> Array:
         """Serialise the state of one sequence."""

@@ -1,7 +1,5 @@
-"""Segments: consecutive GGUF layers loaded as one slice, with the pool of KV cache cells for their sessions.
+"""Segments: consecutive GGUF layers loaded as one slice, with a pool of KV cache cells (`pool.py`) for their sessions.
 
-Attention sums in cell order, so the cells of dropped tokens stay occupied. Otherwise a session's next token could land before its
-earlier ones and change the last bits of all later rows. A full pool is compacted in order, and enlarged if that frees too little.
 The stage assigns sequence numbers, the same in all its segments. Single-threaded.
 """
 
@@ -10,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
@@ -20,13 +18,15 @@ import numpy as np
 
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.copy_store import StateRows
-from meshd.inference.llama_engine.library import Context, Model, widen
+from meshd.inference.llama_engine.library import F16, F32, Context, Model, widen
+from meshd.inference.llama_engine.pool import PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, Matrix, matrix_of
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, remove_unused, write_slice
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.models.gguf.architectures import (
     Metadata,
     architecture_of,
+    cached_values,
     layer_count,
     layout_of,
     recurrent_layers,
@@ -35,10 +35,7 @@ from meshd.models.gguf.architectures import (
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
-GONE: Final = 0  # the sequence that has the cells of forgotten tokens
-FREE: Final = 4  # a pool grows when less than 1/FREE of it would be free
-FIRST_CELLS: Final = 2048
-PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
+VALUE_BYTES: Final = {F16: 2, F32: 4}
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
 _HEADS: Final = ("output.weight", "token_embd.weight")
 
@@ -46,7 +43,7 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 @dataclass(frozen=True, slots=True)
 class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, from widened weights, as a qspec needs it.
-    ``temporary``: their files are not kept."""
+    ``temporary``: their files are not kept. ``before_growth``: see `PoolShape`."""
 
     metadata: Metadata
     gpu: str
@@ -57,6 +54,7 @@ class SegmentSettings:
     repacked: bool
     precise: bool
     temporary: bool
+    before_growth: Callable[[], None]
 
 
 class Segment:
@@ -86,10 +84,20 @@ class Segment:
             except BaseException:
                 self._lock.close()
                 raise
-        self._context = self._new_context(FIRST_CELLS)
-        self._lengths: dict[int, int] = {}
-        self._used = 0  # cells, at most
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
+        metadata = settings.metadata
+        shape = PoolShape(
+            cell_bytes=cached_values(metadata, layout_of(metadata, layers).blocks) * VALUE_BYTES[settings.kv_type],
+            passing=self._passing,
+            attention_span=int(metadata.get(f"{metadata['general.architecture']}.attention.sliding_window") or 0),
+            recurrent=bool(self._rules.recurrent),
+            before_growth=settings.before_growth,
+        )
+        self.pool = Pool(self._new_context, shape, settings.most_cells, folder)
+
+    @property
+    def _context(self) -> Context:
+        return self.pool.context
 
     @property
     def gpu_model(self) -> str:
@@ -131,11 +139,10 @@ class Segment:
         try:
             out = self._context.run(rows, sequences, positions, **how)
             if out is None:
-                self._make_room(len(rows))
+                self.pool.make_room(len(rows))
                 out = self._context.run(rows, sequences, positions, **how)
         finally:  # a pass that failed may have left its cells, which `forget` must know
-            self._used += len(rows)
-            self._lengths.update((sequence, at + 1) for sequence, at in zip(sequences, positions, strict=True))
+            self.pool.added(sequences)
         if out is None:
             raise Busy("full: no room for the keys and values of more tokens")
         return out
@@ -165,7 +172,7 @@ class Segment:
 
         row: Array = np.zeros((1, self._model.width), np.float32)
         self.run(self.layers, row, [self._passing], [0], [True] if ends else None, detour=Detour(note))
-        self.release(self._passing)
+        self.pool.forget(self._passing)
         return list(groups.values())
 
     # --- copies -------------------------------------------------------------------------------------------------------
@@ -180,7 +187,7 @@ class Segment:
             kinds[2 if layer in recurrent else layer in windowed].append(block)
         self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
         sample = self._context.read_sequence(self._passing).tobytes()
-        self.release(self._passing)
+        self.pool.forget(self._passing)
         return SequenceFormat(sample, self._passing, kinds[: 2 if windowed else 1], kinds[2])
 
     def blocks_of(self, layers: LayerRange) -> dict[int, int]:
@@ -212,38 +219,12 @@ class Segment:
         data, coming = self.format.join(rows.start, rows.n, planes, snapshots), end - rows.start
         if not self._context.write_sequence(self._passing, data):
             self._context.forget(self._passing)
-            self._make_room(coming)
+            self.pool.make_room(coming)
             if not self._context.write_sequence(self._passing, data):
                 raise Busy("full: no room for the keys and values of a copy")
         self._context.share(self._passing, sequence, 0)
         self._context.forget(self._passing)
-        self._lengths[sequence], self._used = rows.start + rows.n, self._used + rows.n
-
-    def expect(self, rows: int) -> None:
-        """Compact or enlarge the pool now if ``rows`` more would not fit, and if that leaves room to spare."""
-        roomy = (sum(self._lengths.values()) + rows) * FREE <= self._settings.most_cells * (FREE - 1)
-        if roomy and self._used + rows > self._context.cells:
-            self._make_room(rows)
-
-    # --- the pool of cells --------------------------------------------------------------------------------------------
-
-    def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Begin a sequence with the first ``tokens`` of another. Nothing is copied, and each may end before the other."""
-        if source in self._lengths:
-            self._context.share(source, sequence, 0, tokens)
-            self._lengths[sequence] = tokens
-
-    def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on. Their cells stay occupied."""
-        if self._lengths.get(sequence, 0) > start:
-            self._context.share(sequence, GONE, start)
-            self._context.forget(sequence, start)
-            self._lengths[sequence] = start
-
-    def release(self, sequence: int) -> None:
-        """End a sequence so that its number can be reused."""
-        self.forget(sequence)
-        self._lengths.pop(sequence, None)
+        self.pool.added([sequence] * rows.n)
 
     def _new_context(self, cells: int) -> Context:
         return Context(
@@ -254,22 +235,6 @@ class Segment:
             threads=self._settings.threads,
             kv_type=self._settings.kv_type,
         )
-
-    def _make_room(self, rows: int) -> None:
-        """Compact (defragment) the pool, and enlarge it if it would soon be full again."""
-        context, cells = self._context, self._context.cells
-        context.forget(GONE)
-        needed = sum(self._lengths.values()) + rows  # shared prefixes count twice, which is harmless
-        while needed * FREE > cells * (FREE - 1) and cells < self._settings.most_cells:
-            cells = min(2 * cells, self._settings.most_cells)
-        data, self._used = context.save(), needed - rows
-        if cells != context.cells:
-            self._context = self._new_context(cells)
-            context.close()
-        self._context.restore(data)
-        for sequence in self._lengths:
-            # The library would write over tokens that have left a sliding window, if only one sequence has them.
-            self._context.share(sequence, GONE, 0)
 
 
 class Segments:
@@ -297,6 +262,12 @@ class Segments:
     @property
     def first(self) -> Segment:
         return self._all[0]
+
+    def limit(self, most_cells: int) -> None:
+        """Set the size that no pool may grow beyond."""
+        self._settings = replace(self._settings, most_cells=most_cells)
+        for segment in self._all:
+            segment.pool.most_cells = most_cells
 
     def prepare_cut(self, layer: int) -> None:
         """Have a thread write the slices for a cut before ``layer``. Each place is tried once: the disk may be full."""

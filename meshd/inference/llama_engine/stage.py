@@ -3,7 +3,7 @@
 Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
 row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start (the last may be shorter).
 Decode rows are batched, but get the single-row kernels (`products.py`). If steps align with blocks, a row's result
-depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `segment.py`.
+depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `pool.py`.
 
 A slice cannot run partially, but routes need that: a node with 0..30 may replace one with 15..30. The layers are therefore held
 as segments, cut at the boundaries of other nodes' ranges and run in sequence.
@@ -19,6 +19,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -31,10 +32,12 @@ from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.library import F16, F32, VERSION, describe, widen
+from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.products import MOST_ROWS, Array, Matrix, product_operator
-from meshd.inference.llama_engine.segment import FIRST_CELLS, FREE, GONE, PASS_ROWS, Segment, Segments, SegmentSettings
+from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.stage import Item
+from meshd.kv_budget import SPARE_CELLS, pool_cells
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     Architecture,
@@ -52,7 +55,7 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 _SESSIONS: Final = 59  # one more costs a row of logits
 _RECURRENT_SESSIONS: Final = (8, 16)  # the library allocates their states at the start; a probe takes five
 _SPARE_SEQUENCES: Final = 5  # `GONE`, replication, stateless calls, and a copy that is made before its source goes
-_VALUE_BYTES: Final = {F16: 2, F32: 4}
+_FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
 """Candidate decode batch sizes; the first batch-invariant one is used. Two kinds of product cannot be given the single-row
@@ -90,12 +93,11 @@ class LlamaState:
             self._stage.entered = self.layers.start
 
     def bytes_for(self, tokens: int) -> int:
-        """Each session takes at least its share of the library's sequences: so the budget bounds their number too."""
-        return max(max(tokens, self._wanted) * self._stage.token_bytes, self._stage.share_bytes)
+        return self._stage.charge_for(max(tokens, self._wanted))
 
     @property
     def nbytes(self) -> int:
-        return 0 if self.sequence is None else max(self.have * self._stage.token_bytes, self._stage.share_bytes)
+        return 0 if self.sequence is None else self._stage.charge_for(self.have)
 
     def copy_from(self, source: LlamaState, tokens: int) -> None:
         self._stage.begin_with(self, source, tokens)
@@ -115,7 +117,7 @@ class LlamaState:
         """Keep ``rows`` as positions ``start`` onwards of the boundary log."""
         end = start + len(rows)
         if self._log is None or len(self._log) < end:
-            grown = np.empty((max(end + end // 4, self._wanted), rows.shape[1]), rows.dtype)
+            grown = np.empty((self._wanted if end <= self._wanted else end + end // 4, rows.shape[1]), rows.dtype)
             if self._log is not None:
                 grown[: len(self._log)] = self._log
             self._log = grown
@@ -160,10 +162,11 @@ class LlamaStage:
             fewest, most = _RECURRENT_SESSIONS
             sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
-        spare = FREE / (FREE - 1)  # for forgotten tokens
-        self.token_bytes = int(spare * cached_values(metadata, blocks) * _VALUE_BYTES[kv_type]) + log_bytes
-        self.share_bytes = kv_bytes // sessions
-        most_cells = max(FIRST_CELLS, int(spare * kv_bytes / self.token_bytes))
+        self._cell_bytes = cached_values(metadata, blocks) * VALUE_BYTES[kv_type] + log_bytes
+        self._state_bytes = (sessions + _SPARE_SEQUENCES) * state
+        self._sessions, self._kv_bytes = sessions, kv_bytes
+        self._most_cells = self._cells_in(kv_bytes)
+        self.before_growth: Callable[[], None] = lambda: None
         repacked = not exact or facts.dtype in _REPACKED or platform.machine().lower() in ("aarch64", "arm64")
         settings = SegmentSettings(
             metadata,
@@ -171,10 +174,11 @@ class LlamaStage:
             sessions + _SPARE_SEQUENCES,
             threads,
             kv_type,
-            most_cells,
+            self._most_cells,
             repacked,
             precise,
             temporary or precise,
+            lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
         )
         edges = [layers.start, *sorted({cut for cut in cuts if layers.start < cut < layers.end}), layers.end]
         self._segments = Segments(folder, edges, settings, progress)
@@ -197,6 +201,15 @@ class LlamaStage:
             repr((describe(), self._segments.first.gpu_model, PASS_ROWS, self.deterministic)).encode()
         ).hexdigest()[:12]
 
+    def charge_for(self, tokens: int) -> int:
+        """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
+        the budget bounds their number too."""
+        return max(-(-tokens * self._kv_bytes // (self._most_cells - SPARE_CELLS)), self._kv_bytes // self._sessions)
+
+    def _cells_in(self, kv_bytes: int) -> int:
+        budget = max(kv_bytes - self._state_bytes, kv_bytes // 4)  # `measure` warns if that is beyond the budget
+        return max(_FEWEST_CELLS, pool_cells(budget // self._cell_bytes))
+
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
     def state(self, layers: LayerRange) -> LlamaState:
@@ -204,7 +217,19 @@ class LlamaStage:
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
         return LlamaState(self, layers)
 
+    def resize_kv(self, kv_bytes: int) -> None:
+        self._kv_bytes, self._most_cells = kv_bytes, self._cells_in(kv_bytes)
+        self._segments.limit(self._most_cells)
+        self._keep_limit()
+
+    def _keep_limit(self) -> None:
+        """Shrink pools that date from a larger budget, as soon as their sessions fit."""
+        if any(segment.pool.cells > self._most_cells for segment in self._segments):
+            with suppress(Busy):  # tried again at the next rest
+                self.shrink()
+
     def rest(self) -> bool:
+        self._keep_limit()
         self._segments.prepare_cut(self.entered)
         with self._products.lock:
             if cut := self._segments.finish_cut():
@@ -387,10 +412,19 @@ class LlamaStage:
         self._tidy()
         self._reserve(layers, tokens, 0)
 
+    @property
+    def pool_bytes(self) -> int:
+        return self._state_bytes + self._cell_bytes * max(segment.pool.cells for segment in self._segments)
+
+    def shrink(self) -> None:
+        self._tidy()
+        for segment in self._segments:
+            segment.pool.shrink()
+
     def _reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
         """Make room for a text and a quarter more. A pool that grows later stalls the answer: 0.5 s at 4,096 cells of SmolLM2."""
         for segment in self._segments_of(layers):
-            segment.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
+            segment.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
     def _segments_of(self, layers: LayerRange) -> list[Segment]:
         return [segment for segment in self._segments if segment.layers.overlaps(layers)]
@@ -400,14 +434,14 @@ class LlamaStage:
     def forget(self, sequence: int, start: int) -> None:
         """Drop a session's tokens from ``start`` on."""
         for segment in self._segments:
-            segment.forget(sequence, start)
+            segment.pool.forget(sequence, start)
 
     def begin_with(self, state: LlamaState, source: LlamaState, tokens: int) -> None:
         """Give an empty session the first ``tokens`` of another."""
         if source.sequence is not None:
             sequence = self._sequence(state)
             for segment in self._segments:
-                segment.share(source.sequence, sequence, tokens)
+                segment.pool.share(source.sequence, sequence, tokens)
 
     def _sequence(self, state: LlamaState) -> int:
         """The session's sequence number, assigned with its first rows."""
@@ -424,7 +458,7 @@ class LlamaStage:
         while self._released:
             gone = self._released.popleft()
             for segment in self._segments:
-                segment.release(gone)
+                segment.pool.forget(gone)
             self._free.append(gone)
 
     # --- calibration --------------------------------------------------------------------------------------------------
@@ -442,7 +476,10 @@ class LlamaStage:
             if self.layers.end == self.num_layers and (self._repacked or not self.pairs):
                 self._limit_company(rows, logits=True)
         slow = ["llama.cpp rounds otherwise for several rows: answers are computed one row at a time"]
-        return (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())
+        warnings = (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())
+        if (over := self._state_bytes - self._kv_bytes * 3 // 4) >= MB:
+            warnings.append(f"the states of recurrent layers take {over // MB} MB beyond this node's --capacity-mb")
+        return warnings
 
     def _measure_speed(self, rows: Array) -> None:
         layers = self._segments.first.layers

@@ -5,7 +5,7 @@ Torch has no unsigned arithmetic and numpy no bfloat16, so bfloat16 rows are pas
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +33,8 @@ class ArrayStage:
     block_rows = BLOCK_ROWS
     splits_blocks = True
     runs_ahead = False
+    pool_bytes = 0
+    before_growth: Callable[[], None]
 
     def __init__(self, stage: TorchStage) -> None:
         self._stage, self._device = stage, stage.device
@@ -46,6 +48,12 @@ class ArrayStage:
     def state(self, layers: LayerRange) -> SessionState:
         with guarded(self._device):
             return self._stage.state(layers)
+
+    def resize_kv(self, kv_bytes: int) -> None:
+        """There is no pool to resize."""
+
+    def shrink(self) -> None:
+        """Each session's buffers end with it."""
 
     def rest(self) -> bool:
         return False

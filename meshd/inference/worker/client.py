@@ -45,6 +45,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
 from meshd.inference.worker.rpc import WorkerRpc
+from meshd.kv_budget import kv_bytes_for
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
@@ -73,7 +74,7 @@ class WorkerOptions:
     max_batch: int = 32
     prefill_rows: int = 128
     max_queue: int = 256
-    prefix_bytes: int | None = None  # part of ``kv_bytes`` for the prefix cache (None: half)
+    prefix_bytes: int | None = None  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
     gpu: str = ""  # its name in the engine's library; "": the CPU
@@ -81,18 +82,12 @@ class WorkerOptions:
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
     """Build the worker's config. Raises DoesNotFit with the shortfall."""
-    weights = _weight_bytes(spec, layers, options.dtype)
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
-        runtime_mb = engine_of(spec.dtype).runtime_mb
-        left = options.memory_bytes - runtime_mb * MB - weights
-        if left <= 0:
-            raise DoesNotFit(
-                f"layers {layers} of {spec.name} take {_mb(weights)} MB and the runtime {runtime_mb} MB:"
-                f" {_mb(-left)} MB more than the {options.memory_bytes // MB} MB this node gives"
-            )
+        left = _left_bytes(spec, layers, options, options.memory_bytes)
         kv_bytes = min(kv_bytes, left)
-        private_bytes = left - kv_bytes
+        # Copies of weights make torch faster, but the model's whole context and some company come first.
+        private_bytes = left - min(kv_bytes, max(kv_bytes_for(spec, layers, spec.context), left // 4))
     return messages.WorkerConfig(
         folder=str(folder.resolve()),
         layers=layers,
@@ -107,11 +102,23 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         prefill_rows=options.prefill_rows,
         max_queue=options.max_queue,
         digest=spec.digest,
-        prefix_bytes=kv_bytes // 2 if options.prefix_bytes is None else min(kv_bytes, options.prefix_bytes),
+        prefix_bytes=options.prefix_bytes,
         prefix_ttl_s=options.prefix_ttl_s,
         cuts=options.cuts,
         gpu=options.gpu,
     )
+
+
+def _left_bytes(spec: ModelSpec, layers: LayerRange, options: WorkerOptions, memory_bytes: int) -> int:
+    """What the runtime and the weights leave. Raises DoesNotFit with the shortfall."""
+    weights, runtime_mb = _weight_bytes(spec, layers, options.dtype), engine_of(spec.dtype).runtime_mb
+    left = memory_bytes - runtime_mb * MB - weights
+    if left <= 0:
+        raise DoesNotFit(
+            f"layers {layers} of {spec.name} take {_mb(weights)} MB and the runtime {runtime_mb} MB:"
+            f" {_mb(-left)} MB more than the {memory_bytes // MB} MB this node gives"
+        )
+    return left
 
 
 def _weight_bytes(spec: ModelSpec, layers: LayerRange, dtype: str) -> int:
@@ -137,6 +144,7 @@ class WorkerEngine:
         self._child = child
         self._link = link
         self._info = info
+        self._most_kv_bytes: int | None = None  # what the weights and their copies leave
         self._closing = False
 
     @classmethod
@@ -182,8 +190,15 @@ class WorkerEngine:
             rewinds=loaded.rewinds,
             layout=loaded.layout,
             pairs=loaded.pairs,
+            kv_tokens=loaded.kv_tokens,
         )
-        return cls(child, link, info)
+        engine = cls(child, link, info)
+        if options.memory_bytes is not None:
+            copied = min(loaded.private_bytes, config.private_budget_bytes or 0)
+            engine._most_kv_bytes = _left_bytes(spec, layers, options, options.memory_bytes) - copied
+            if config.kv_budget_bytes > engine._most_kv_bytes:
+                engine.resize_kv(config.kv_budget_bytes)
+        return engine
 
     @property
     def info(self) -> EngineInfo:
@@ -282,6 +297,17 @@ class WorkerEngine:
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
         self._notify(messages.EndCopy(session, keep))
+
+    def resize_kv(self, kv_bytes: int) -> None:
+        def resized(reply: Message | MeshdError) -> None:
+            if isinstance(reply, Message):
+                with contextlib.suppress(BadFrame):
+                    self._info = replace(self._info, kv_tokens=messages.Positions.read_untrusted(reply).have)
+
+        if self._most_kv_bytes is not None:
+            kv_bytes = min(kv_bytes, self._most_kv_bytes)
+        with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
+            self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
 
     def _notify(self, notice: Packed) -> None:
         if not self._alive:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -22,6 +22,18 @@ _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": (
 
 class CopyingStage(Stage, StateFormat, Protocol):
     """A stage whose sessions can be copied. Without this, a replacement computes them again."""
+
+    before_growth: Callable[[], None]
+    """The stage calls this when `pool_bytes` has risen, before it takes the memory."""
+
+    @property
+    def pool_bytes(self) -> int:
+        """The memory that it holds for sessions, whether they use it or not. 0 where each session has its own."""
+        ...
+
+    def shrink(self) -> None:
+        """Give back a pool that sessions hardly use."""
+        ...
 
     @property
     def layout(self) -> str:
@@ -52,7 +64,13 @@ class WorkerCopies:
 
     def __init__(self, stage: CopyingStage, sessions: Sessions[State], digest: str) -> None:
         self._stage, self._sessions = stage, sessions
-        self.store = CopyStore(f"{digest} {stage.layout}", stage, lambda: sessions.spare_bytes)
+        self.store = CopyStore(f"{digest} {stage.layout}", stage, self._room)
+        stage.before_growth = self.store.trim
+
+    def _room(self) -> int:
+        """A copy is of use only if the session that is restored from it fits beside it."""
+        sessions = self._sessions
+        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.budget_bytes - self._stage.pool_bytes)
 
     def answer(self, message: Message, now: float) -> Message | None:
         """The reply to one call."""
@@ -62,6 +80,7 @@ class WorkerCopies:
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
                 self._stage.state(begin.layers)  # refuses layers that are not held
+                self._stage.shrink()
                 return Positions(self.store.begin(begin)).message()
             case StorePiece.KIND:
                 piece = StorePiece.read_untrusted(message)

@@ -38,6 +38,7 @@ from meshd.errors import (
     RangeNotHeld,
 )
 from meshd.inference.engine import (
+    BeginCopy,
     Choice,
     Opening,
     Ran,
@@ -46,12 +47,12 @@ from meshd.inference.engine import (
     most_rows,
 )
 from meshd.inference.masks import Masks, MaskVocabulary
-from meshd.inference.prefix_cache import PrefixCache, chain_of, usable_tokens
+from meshd.inference.prefix_cache import PrefixCache, cache_budget, chain_of, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw, draw_guided
-from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State
+from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.stage import Array, Item, PairingStage, Stage, ids_untrusted, residual_untrusted, row_bytes
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
@@ -137,8 +138,9 @@ class Loop:
         self._stateless: deque[WorkerCall] = deque()
         self._facts = (config.digest, stage.arith)
         # A state that is not plain keys and values cannot be copied up to a position.
+        self._prefix_bytes, self._standby = config.prefix_bytes if stage.packs else 0, False
         prefixes: PrefixCache[Prompt[State]] = PrefixCache(
-            config.prefix_bytes if stage.packs else 0, config.prefix_ttl_s
+            cache_budget(config.kv_budget_bytes, self._prefix_bytes, standby=False), config.prefix_ttl_s
         )
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
         self._copies = (
@@ -231,6 +233,8 @@ class Loop:
                     self._open(call)
                 case messages.DropSession.KIND:
                     self._drop(call)
+                case messages.ResizeKv.KIND:
+                    self._resize(call)
                 case messages.ReadBoundary.KIND:
                     self._boundary(call)
                 case messages.Embed.KIND | messages.Forward.KIND | messages.LmHead.KIND:
@@ -238,9 +242,7 @@ class Loop:
                         raise Busy(f"{_MAX_STATELESS} stateless calls wait already")
                     self._stateless.append(call)
                 case kind if kind in copies.KINDS and self._copies is not None:
-                    if kind == Restore.KIND:
-                        self._void_ahead()
-                    self._answers.reply(call.number, self._copies.answer(call.message, self._clock()))
+                    self._copy(call, self._copies)
                 case kind if kind in messages.PAIRING_KINDS:
                     self._answers.reply(call.number, cast(PairingStage, self._stage).pair(call.message))
                 case kind:
@@ -319,6 +321,26 @@ class Loop:
         self._sessions.drop(session)
         self._masks.drop(session)
         self._answers.reply(call.number)
+
+    def _resize(self, call: WorkerCall) -> None:
+        kv_bytes = messages.ResizeKv.read_untrusted(call.message).kv_bytes
+        self._set_budget(kv_bytes)
+        self._stage.resize_kv(kv_bytes)
+        if self._copies is not None:
+            self._copies.store.trim()
+        tokens = most_tokens(self._stage.state(self._stage.layers), kv_bytes)
+        self._answers.reply(call.number, messages.Positions(tokens).message())
+
+    def _set_budget(self, kv_bytes: int) -> None:
+        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))
+
+    def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
+        if call.message.kind == Restore.KIND:
+            self._void_ahead()
+        elif call.message.kind == BeginCopy.KIND and not self._standby:
+            self._standby = True
+            self._set_budget(self._sessions.budget_bytes)
+        self._answers.reply(call.number, kept.answer(call.message, self._clock()))
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Lend, SessionName
-from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position
+from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -36,7 +36,7 @@ class WorkerConfig(Packed, frozen=True):
     prefill_rows: int = 128
     max_queue: int = 256
     digest: str = ""
-    prefix_bytes: int = 0  # part of kv_budget_bytes for the prefix cache
+    prefix_bytes: int | None = 0  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
     gpu: str = ""  # its name in the engine's library; "": the CPU
@@ -59,6 +59,7 @@ class Loaded(Packed, frozen=True):
     rewinds: bool = True  # a session can be truncated at any position
     layout: str = ""  # `CopyingStage.layout`, for a stage that is one
     pairs: bool = False  # it is a `PairingStage`
+    kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
 
 
 class LoadProgress(Packed, frozen=True):
@@ -83,6 +84,14 @@ class DropSession(Packed, frozen=True):
     KIND = "drop"
 
     session: SessionName
+
+
+class ResizeKv(Packed, frozen=True):
+    """`Engine.resize_kv`. The reply is how many positions the new budget holds."""
+
+    KIND = "resize_kv"
+
+    kv_bytes: Size
 
 
 class EndCopy(Packed, frozen=True):

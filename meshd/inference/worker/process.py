@@ -15,10 +15,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from meshd import system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
+from meshd.inference.worker.sessions import most_tokens
 
 if TYPE_CHECKING:
     from meshd.inference.worker.loop import Loop
@@ -44,6 +47,7 @@ def serve(arguments: list[str], load: Load) -> int:
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
             stage, loaded = load(config, _Progress(link, call.number))
+            loaded = structs.replace(loaded, kv_tokens=most_tokens(stage.state(config.layers), config.kv_budget_bytes))
             loop = _loop(stage, loaded, link, config, vitals)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))

@@ -4,8 +4,8 @@ Independent of tensors and clocks. A given factory makes each session's state (K
 
 Rules:
 
-* A session's first run reserves ``reserve_tokens`` in all. It then grows by `GROW_TOKENS`. Grants are never revoked, so a
-  new session cannot stop a running answer. A refusal raises Busy ("full" for growth).
+* A session's first run reserves ``reserve_tokens`` in all. It then grows by `GROW_TOKENS`, or by what is left. A refusal
+  raises Busy ("full" for growth); the chain then decides which session gives way (`chain/hops.py`).
 * When space is needed, sessions idle for `IDLE_S` are evicted in LRU order. This costs only time: the next step gets NeedRows,
   and the rows are re-sent.
 * A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches the prompt given to `begin` (`prefix_cache`), and
@@ -20,6 +20,7 @@ tokens, seconds.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -28,11 +29,15 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
 from meshd.inference.prefix_cache import PrefixCache, PrefixKeys
+from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
 
 GROW_TOKENS: Final = 256
 IDLE_S: Final = 10.0
 SILENT_S: Final = 600.0  # a stage behind a slow one waits for minutes between two chunks of a prompt
+_RELEASED_PART: Final = (
+    8  # a full cache gives up this part of the budget at once, or a pool would be compacted for each session
+)
 MAX_PROMPTS: Final = 1024  # sessions whose prompt is remembered
 
 
@@ -60,6 +65,11 @@ class State(Protocol):
     def copy_from(self, source: Any, tokens: int) -> None:
         """Copy the first ``tokens`` positions of a state of the same kind into this empty one. Raises Busy."""
         ...
+
+
+def most_tokens(empty: State, budget_bytes: int) -> int:
+    """The longest session of this kind that the budget holds."""
+    return bisect_right(range(1, MAX_POSITION + 1), budget_bytes, key=empty.bytes_for)
 
 
 _Key = tuple[SessionId, LayerRange]
@@ -144,7 +154,12 @@ class Sessions(Generic[StateT]):
         kept, have = found
         try:
             made = self._admit(session, layers, max(tokens, have), now)
-            made.state.copy_from(kept.state, have)
+            if self.prefixes.holds(kept):
+                made.state.copy_from(kept.state, have)
+            else:  # it was evicted for this session, so there is no room for both
+                made.state = kept.state
+                made.state.truncate(have)
+                made.state.reserve(made.tokens)
         except Busy:
             self._forget((session, layers))
             return 0
@@ -219,6 +234,12 @@ class Sessions(Generic[StateT]):
         self._forget((new, layers))
         self._table[new, layers] = self._table.pop((old, layers))
 
+    def resize(self, budget_bytes: int, cache_bytes: int) -> None:
+        """Change the budgets. Sessions keep what they were granted."""
+        self.budget_bytes = budget_bytes
+        self.prefixes.resize(cache_bytes)
+        self.prefixes.release(-self.spare_bytes)
+
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
         """Keep nothing of this state when its session ends."""
         self._prompts.pop((session, layers), None)
@@ -234,13 +255,19 @@ class Sessions(Generic[StateT]):
             self.used_bytes -= found.charge_bytes
 
     def _keep(self, ended: WorkerSession[StateT], chain: PrefixKeys, last: LastRow | None) -> None:
-        """Cache a copy, because the session's own buffers are sized for its longest possible answer."""
+        """Cache a copy, because the session's own buffers are sized for its longest possible answer. Without room for both at
+        once, the state itself is cached."""
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
         if self.prefixes.wants(chain, state.bytes_for(chain.tokens) + more_bytes, ended.last_used):
-            state.copy_from(ended.state, chain.tokens)
+            if self.used_bytes + ended.charge_bytes + state.bytes_for(chain.tokens) <= self.budget_bytes:
+                self.prefixes.release(ended.charge_bytes + state.bytes_for(chain.tokens) - self.spare_bytes)
+                state.copy_from(ended.state, chain.tokens)
+            else:
+                state = ended.state
+                state.truncate(chain.tokens)
             self.prefixes.keep(chain, Prompt(state, last), state.nbytes + more_bytes, ended.last_used)
-            self.prefixes.release(self.used_bytes + self.prefixes.used_bytes - self.budget_bytes)
+            self.prefixes.release(-self.spare_bytes)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:
         """Expire unused prompts and sessions silent for `SILENT_S`; return those sessions.
@@ -273,8 +300,10 @@ class Sessions(Generic[StateT]):
     def _grow(self, session: SessionId, found: WorkerSession[StateT], tokens: int, now: float) -> None:
         steps = -(-(tokens - found.tokens) // GROW_TOKENS)
         granted = found.tokens + steps * GROW_TOKENS
+        if found.state.bytes_for(granted) > self.budget_bytes:
+            granted = max(tokens, most_tokens(found.state, self.budget_bytes))
         charge = max(found.state.bytes_for(granted), found.charge_bytes)
-        if not self._make_room(charge - found.charge_bytes, now, keep=session):
+        if charge > found.charge_bytes and not self._make_room(charge - found.charge_bytes, now, keep=session):
             raise Busy(f"full: no memory for more than {found.tokens} tokens of this session")
         found.tokens = granted
         found.state.reserve(granted)
@@ -288,7 +317,7 @@ class Sessions(Generic[StateT]):
         """Evict as few idle sessions as are needed; none when even all of them would not do."""
         missing = self.used_bytes + self.prefixes.used_bytes + needed - self.budget_bytes
         if missing > 0:
-            missing -= self.prefixes.release(missing)
+            missing -= self.prefixes.release(max(missing, self.budget_bytes // _RELEASED_PART))
         going: list[_Key] = []
         for key, found in self._table.items():
             if missing <= 0 or now < found.last_used + IDLE_S:

@@ -87,6 +87,10 @@ class Stage(Protocol):
         """An empty session of ``layers``."""
         ...
 
+    def resize_kv(self, kv_bytes: int) -> None:
+        """Note the new budget of its sessions."""
+        ...
+
     def rest(self) -> bool:
         """Called while there is no session: the stage may rearrange itself. True: states made before are void."""
         ...

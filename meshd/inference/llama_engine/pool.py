@@ -1,0 +1,259 @@
+"""The pool of KV cache cells that the sessions of one segment share: its size, and the order of its cells.
+
+Attention sums in cell order, so the cells of dropped tokens stay occupied. Otherwise a session's next token could land before its
+earlier ones and change the last bits of all later rows. A full pool is compacted in order, and enlarged if that frees too little.
+
+A pool is resident from the moment it exists, so there is never a second one, nor a whole copy in memory. Compaction moves a few
+megabytes at a time within the pool. Resizing passes the cells through a temporary file. Single-threaded.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import IO, Final
+
+import numpy as np
+
+from meshd.errors import Busy, EngineFailed
+from meshd.inference.llama_engine.library import Context
+from meshd.vocabulary import MB
+
+GONE: Final = 0  # the sequence that has the cells of dropped tokens
+FIRST_CELLS: Final = 2048
+PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
+_GRAIN: Final = 256  # the library rounds a pool up to this
+_CROWDED: Final = 0.75  # a pool grows when more of it than this is needed
+_NEARLY: Final = 0.8  # of the budget: a larger pool leaves copies too little
+_GROWTH: Final = 1.5  # cells of a resized pool for each one that is needed
+_WINDOW_BYTES: Final = 8 * MB  # moved at once
+_SPOOL_BYTES: Final = 16 * MB  # of a pool that is resized; the rest waits on disk
+
+
+@dataclass(frozen=True, slots=True)
+class PoolShape:
+    """``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth`` lets
+    others give up memory; `Pool.cells` is already the new size when it is called."""
+
+    cell_bytes: int
+    passing: int
+    attention_span: int
+    recurrent: bool
+    before_growth: Callable[[], None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """Positions ``[start, end)`` of a sequence. Those before ``own`` are shared with ``twin``, which is moved earlier."""
+
+    sequence: int
+    start: int
+    own: int
+    end: int
+    twin: int
+
+
+class Pool:
+    """``new_context`` makes a context of so many cells. ``folder`` takes the temporary file."""
+
+    def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
+        self._new_context, self._shape, self._folder = new_context, shape, folder
+        self.most_cells = most_cells
+        self.cells = self._fewest
+        self.context = new_context(self.cells)
+        # Each cell has a serial number, which rises with its place in the pool. The library may reorder the rows of one pass, so
+        # a pass has a block of `PASS_ROWS` numbers to itself, and a block is always moved as a whole.
+        self._serials: dict[int, array[int]] = {}  # by sequence and position
+        self._next = 0
+        self._first_dropped: int | None = None
+        self._used = 0  # cells, at most
+
+    def added(self, sequences: Sequence[int]) -> None:
+        """Note that the library has appended a token to each of ``sequences``, which may repeat."""
+        for serial, sequence in enumerate(sequences, self._next):
+            self._serials.setdefault(sequence, array("q")).append(serial)
+        self._next += len(sequences) + -len(sequences) % PASS_ROWS
+        self._used += len(sequences)
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:
+        """Begin a sequence with the first ``tokens`` of another. Nothing is copied, and each may end before the other."""
+        if source in self._serials:
+            self.context.share(source, sequence, 0, tokens)
+            self._serials[sequence] = self._serials[source][:tokens]
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        """Drop a sequence's tokens from ``start`` on. Their cells stay occupied."""
+        serials = self._serials.get(sequence, array("q"))
+        if len(serials) > start:
+            self.context.share(sequence, GONE, start)
+            self.context.forget(sequence, start)
+            if self._first_dropped is None or serials[start] < self._first_dropped:
+                self._first_dropped = serials[start]
+            del serials[start:]
+        if not serials:
+            self._serials.pop(sequence, None)
+
+    def expect(self, rows: int) -> None:
+        """Compact or enlarge the pool now if ``rows`` more would not fit, and if that helps for a while."""
+        most = self.most_cells
+        if self._used + rows > self.cells and (self.cells < most or len(self._live()) + rows <= _CROWDED * most):
+            self.make_room(rows)
+
+    def make_room(self, rows: int) -> None:
+        """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
+        needed = len(self._live()) + rows
+        if needed > _CROWDED * self.cells and self.cells < self.most_cells:
+            self._resize(self._size_for(needed))
+        else:
+            self._compact()
+
+    def shrink(self) -> None:
+        """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
+        most = self.most_cells
+        if 2 * self.cells > most and (needed := len(self._live())) <= most:
+            cells = max(self._fewest, self._size_for(needed))
+            if 2 * cells <= self.cells or cells <= _NEARLY * most < self.cells or most < self.cells:
+                self._resize(cells)
+
+    @property
+    def _fewest(self) -> int:
+        return min(FIRST_CELLS, self._size_for(self.most_cells // 8))
+
+    def _size_for(self, needed: int) -> int:
+        cells = max(1, int(_GROWTH * needed))
+        return min(cells + -cells % _GRAIN, self.most_cells)
+
+    def _live(self) -> list[int]:
+        """The serial numbers of the cells that some sequence has, in order."""
+        return list(np.unique(np.concatenate([array("q"), *self._serials.values()])).tolist())
+
+    def _compact(self) -> None:
+        if self._first_dropped is None:
+            return
+        self.context.forget(GONE)
+        for moves in self._plan(self._first_dropped):
+            pieces = [list(self._read(move)) for move in moves]
+            for move in moves:
+                self._remove(move)
+            # The library writes into the first free cells, which now follow those that were moved before.
+            for move, data in zip(moves, pieces, strict=True):
+                self._write(move, data)
+
+    def _resize(self, cells: int) -> None:
+        before, self.cells = self.cells, cells
+        self._shape.before_growth()
+        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder)) as spool:
+            try:
+                states, sizes = self._save(spool)
+            except OSError as error:
+                self.cells = before
+                raise Busy(f"full: no room in {self._folder} to resize the KV cache: {error.strerror}") from error
+            self.context.close()
+            try:
+                self.context = self._new_context(cells)
+            except MemoryError:  # the step that needs more cells is refused
+                self.cells, self.context = before, self._new_context(before)
+            for sequence, size in states.items():
+                self._load(sequence, spool.read(size))
+            pieces = iter(sizes)
+            for moves in self._plan(0):
+                for move in moves:
+                    self._write(move, [spool.read(size) for size in next(pieces)])
+
+    def _save(self, spool: IO[bytes]) -> tuple[dict[int, int], list[list[int]]]:
+        """Write all sequences and rewind. Returns the sizes of their recurrent states, and of the pieces of each move."""
+        context, passing, states = self.context, self._shape.passing, {}
+        self._compact()  # first, because the pool stays in use if the disk is full
+        for sequence in self._serials if self._shape.recurrent else ():
+            context.share(sequence, passing, 0, 0)
+            data = context.read_sequence(passing).tobytes()
+            context.forget(passing)
+            states[sequence] = spool.write(data)
+        windows = _windows(self._serials, self._live(), self._window_cells)
+        sizes = [[spool.write(data) for data in self._read(move)] for moves in windows for move in moves]
+        spool.seek(0)
+        return states, sizes
+
+    @property
+    def _window_cells(self) -> int:
+        return max(PASS_ROWS, _WINDOW_BYTES // self._shape.cell_bytes)
+
+    def _plan(self, first: int) -> list[list[_Move]]:
+        """The moves of all cells from serial number ``first`` on. The caller must make them: `_write` numbers them anew."""
+        live = self._live()
+        self._first_dropped, self._used = None, len(live)
+        return _windows(self._serials, live[bisect_left(live, first - first % PASS_ROWS) :], self._window_cells)
+
+    # `Context.share` also hands on a recurrent state, or the lack of one, even with no cells. These three leave it where it is.
+
+    def _read(self, move: _Move) -> Iterator[bytes]:
+        """The library leaves out what lies beyond a sliding window, so no piece is longer."""
+        context, passing = self.context, self._shape.passing
+        step = min(self._shape.attention_span or _GRAIN, _GRAIN)
+        for start in range(move.own, move.end, step):
+            context.share(move.sequence, passing, start, min(move.end, start + step))
+            context.share(GONE, passing, 0, 0)
+            data = context.read_sequence(passing).tobytes()
+            context.forget(passing)
+            yield data
+
+    def _remove(self, move: _Move) -> None:
+        context, passing = self.context, self._shape.passing
+        context.share(move.sequence, passing, 0, 0)
+        context.share(GONE, move.sequence, 0, 0)
+        context.forget(move.sequence, move.start, move.end)
+        context.share(passing, move.sequence, 0, 0)
+        context.forget(passing)
+
+    def _write(self, move: _Move, pieces: Sequence[bytes]) -> None:
+        context, passing, serials = self.context, self._shape.passing, self._serials[move.sequence]
+
+        def hand_over() -> None:
+            context.share(move.sequence, passing, 0, 0)
+            context.share(passing, move.sequence, 0)
+            context.forget(passing)
+
+        if move.start < move.own:
+            context.share(move.twin, passing, move.start, move.own)
+            hand_over()
+            serials[move.start : move.own] = self._serials[move.twin][move.start : move.own]
+        for data in pieces:
+            self._load(passing, data)
+            hand_over()
+        count = move.end - move.own
+        serials[move.own : move.end] = array("q", range(self._next, self._next + count))
+        self._next += count + -count % PASS_ROWS
+
+    def _load(self, sequence: int, data: bytes) -> None:
+        if not self.context.write_sequence(sequence, data):
+            raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
+
+
+def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int) -> list[list[_Move]]:
+    """Cut the cells ``moved`` into windows of about ``size``, and each window into what its sequences have of it."""
+    edges = sorted({serial - serial % PASS_ROWS for serial in moved[::size]})
+    windows = []
+    for low, high in pairwise([*edges, moved[-1] + 1] if moved else []):
+        moves: list[_Move] = []
+        for sequence, own in serials.items():
+            start, end = bisect_left(own, low), bisect_left(own, high)
+            if start == end:
+                continue
+            twins = (move for move in moves if move.start == start and serials[move.sequence][start] == own[start])
+            shared, twin = max(
+                ((_common(own, serials[move.sequence], start, min(end, move.end)), move.sequence) for move in twins),
+                default=(start, sequence),
+            )
+            moves.append(_Move(sequence, start, shared, end, twin))
+        windows.append(moves)
+    return windows
+
+
+def _common(one: array[int], other: array[int], start: int, end: int) -> int:
+    """The first position in ``[start, end]`` at which two sequences part. They never meet again."""
+    return bisect_left(range(end), True, start, key=lambda position: one[position] != other[position])
