@@ -31,7 +31,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import OBSERVER, EngineSupervisor, HandOver, Loader
-from meshd.inference.text.client import TextEngine
+from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.names import find_model
@@ -211,7 +211,7 @@ class ServingService:
         """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
         try:
             if served.folder is None:
-                self.served.text = HashText()
+                self.served.text = HashText(GrammarCompiler(nursery, log_worker_line))
             else:
                 self.served.text = await TextEngine.start(
                     nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config

@@ -19,6 +19,7 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_c
 from meshd.models.gguf.tokenizer import LIBRARY_KEY, Json, added_token, tokenizer_files
 
 TOKENIZER_FILE: Final = "tokenizer.json"
+TEMPLATE_FILE: Final = "chat_template.jinja"
 SENTENCEPIECE_FILE: Final = "tokenizer.model"
 _VOCAB_FILE, _MERGES_FILE = "vocab.json", "merges.txt"
 _SPACE: Final = "\u0120"  # how byte-level BPE writes a space

@@ -22,7 +22,7 @@ from tests.api.rig import SPEC, Rig, client
 from tests.api.test_openai import HI, ids, official
 from tests.chain.room import open_room, spec
 from tests.fakes.chain import FakeChain
-from tests.fakes.text import EOS
+from tests.fakes.text import EOS, ByteText
 from tests.schemas import random_schema
 
 ROOMY = replace(SPEC, context=4000)
@@ -49,7 +49,7 @@ class Rehearsal:
 
 @pytest.fixture(scope="module")
 def api() -> Iterator[openai.OpenAI]:
-    with official(Rig(Rehearsal(), HashText(), spec())) as found:
+    with official(Rig(Rehearsal(), HashText(ByteText()), spec())) as found:
         yield found
 
 

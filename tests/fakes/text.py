@@ -7,7 +7,7 @@ from typing import Any
 
 from meshd.inference.masks import compile_grammar
 from meshd.inference.text.grammar import AnswerGrammar
-from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.text import TemplateFacts, too_long
 
 EOS = 256
 VOCAB = 257
@@ -27,17 +27,31 @@ class ByteText:
     def eos_ids(self) -> frozenset[int]:
         return frozenset({EOS})
 
-    async def encode(self, text: str, *, special: bool = False) -> list[int]:
+    async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
+        if limit is not None and len(text) > 8 * limit:
+            raise too_long(8 * limit, limit, "prompt")
         self.longest = max(self.longest, len(text))
         return list(text.encode())
 
+    async def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
+        return await self.encode(f"<PRE>{prefix}<SUF>{suffix}<MID>", limit=limit)
+
     async def chat(
-        self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        variables: Mapping[str, Any] | None = None,
+        *,
+        continue_final: bool = False,
+        limit: int | None = None,
     ) -> list[int]:
         text = "".join(f"{name}={value}\n" for name, value in sorted((variables or {}).items()))
         for message in messages:
             role = "system" if message["role"] == "developer" else message["role"]
             text += f"{role}: {message['content']}\n"
+        if limit is not None and len(text) > 8 * limit:
+            raise too_long(8 * limit, limit, "messages")
+        if continue_final and messages[-1]["role"] == "assistant":
+            return list(text[:-1].encode())
         return list(f"{text}assistant: {self.opening}".encode())
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:

@@ -31,6 +31,7 @@ from meshd.inference.supervisor import compute
 from meshd.inference.text.text import HashText
 from meshd.inference.worker.sampling import _candidates
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
+from tests.fakes.text import ByteText
 
 LAYERS = 6
 S = SessionId("1" * 32)
@@ -344,7 +345,7 @@ def test_stateless_calls_agree_with_sessions() -> None:
 
 def test_text_is_bytes() -> None:
     async def main() -> None:
-        text = HashText()
+        text = HashText(ByteText())
         assert await text.decode(await text.encode("né 🦀")) == "né 🦀"
         assert bytes(await text.chat([{"role": "user", "content": "hi"}])) == b"user: hi\nassistant: "
         assert text.eos_ids == frozenset()

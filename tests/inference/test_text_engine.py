@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 import trio.testing
 
 from meshd import system
-from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused
+from meshd.errors import Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
+from meshd.inference.masks import compile_grammar
 from meshd.inference.process import Child
-from meshd.inference.text import client, messages
-from meshd.inference.text.client import TextEngine
+from meshd.inference.text import child, client, messages
+from meshd.inference.text.client import GrammarCompiler, TextEngine
+from meshd.inference.text.grammar import AnswerGrammar, Subgrammar, answer_grammar
+from meshd.inference.text.text import HashText
+from meshd.inference.text.tool_formats import HERMES
 from tests.inference.tokenizers_on_disk import byte_level
 
 FOR_EVER = "{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"
@@ -55,36 +60,72 @@ def user(text: str) -> list[dict[str, str]]:
     return [{"role": "user", "content": text}]
 
 
-def test_texts_that_wait_are_decoded_together_and_fail_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+def test_a_frozen_worker_stops_no_answer_and_costs_no_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
-    calls: list[bytes] = []
-    exchange = TextEngine._exchange
-
-    async def counted(engine: TextEngine, data: bytes, limit_s: float) -> dict[str, Any]:
-        calls.append(data)
-        return await exchange(engine, data, limit_s)
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:
-            ids = {word: await text.encode(word) for word in ("one", "two", "three", "four")}
-            told: dict[str, str] = {}
+            ids, frozen = await text.encode("one two"), text.pid
+            os.kill(frozen, signal.SIGSTOP)
+            assert await text.decode(ids) == "one two"
+            assert b"".join([await text.piece(token) for token in ids]) == b"one two"
+            assert text.pid == frozen
+            monkeypatch.setattr(client, "TEMPLATE_S", 1.0)
+            assert await text.encode("one two") == ids
 
-            async def read(word: str) -> None:
-                told[word] = await text.decode(ids[word])
+    within(scenario)
 
-            async def fail() -> None:
-                with pytest.raises(EngineFailed, match="decode"):
-                    await text.decode([-1])
 
-            calls.clear()
-            async with trio.open_nursery() as nursery:
-                for word in ids:
-                    nursery.start_soon(read, word)
-                nursery.start_soon(fail)
-            assert told == {word: word for word in ids}
-            assert len(calls) <= 2, "the first to come, then whoever waited meanwhile"
+def structure(kind: str, source: str) -> AnswerGrammar:
+    return answer_grammar(HERMES, {}, Subgrammar(kind, source, "guided"))
 
-    monkeypatch.setattr(TextEngine, "_exchange", counted)
+
+def test_a_grammar_that_takes_too_long_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    byte_level(tmp_path)
+    monkeypatch.setattr(client, "GRAMMAR_S", 1.0)
+
+    async def scenario() -> None:
+        async with worker(tmp_path) as text, trio.open_nursery() as nursery:
+            pid, order = text.pid, []
+
+            async def hopeless() -> None:
+                with pytest.raises(GrammarFailed, match="guided"):
+                    await text.grammar(structure("regex", "((a{1000}){1000}){1000}"))
+                order.append("grammar")
+                assert (order, text.pid) == (["prompt", "grammar"], pid)
+
+            nursery.start_soon(hopeless)
+            await trio.testing.wait_all_tasks_blocked()
+            await text.chat(user("a"))
+            order.append("prompt")
+
+    within(scenario)
+
+
+def test_a_grammar_that_crashes_the_compiler_is_its_callers_fault() -> None:
+    chain = {f"d{at}": {"type": "array", "items": {"$ref": f"#/$defs/d{at + 1}"}} for at in range(5000)}
+    schema = json.dumps({"$ref": "#/$defs/d0", "$defs": {**chain, "d5000": {"type": "null"}}})
+
+    async def scenario() -> None:
+        async with trio.open_nursery() as nursery:
+            text = HashText(GrammarCompiler(nursery, print))
+            with pytest.raises(GrammarFailed, match="guided"):
+                await text.grammar(structure("json", schema))
+            assert await text.grammar(structure("regex", "a+")) == compile_grammar(structure("regex", "a+"))
+            await text.aclose()
+
+    within(scenario)
+
+
+def test_a_text_of_megabytes_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    byte_level(tmp_path)
+    monkeypatch.setattr(client, "_LONG_BYTES", 1000)
+
+    async def scenario() -> None:
+        async with worker(tmp_path) as text, text._prompts._lock:
+            assert await text.decode(await text.encode("word " * 1000)) == "word " * 1000
+
     within(scenario)
 
 
@@ -101,14 +142,15 @@ def test_encodes_chats_and_decodes(tmp_path: Path) -> None:
             with pytest.raises(CallerError, match="role") as refused:
                 await text.chat([{"role": "king", "content": ""}])
             assert refused.value.param == "messages"
-            with pytest.raises(EngineFailed, match="decode"):
-                await text.decode([-1])
+            assert await text.decode([-1, 10**6]) == ""
+            with pytest.raises(ContextLengthExceeded):
+                await text.encode("a " * 100_000, limit=100)
             with pytest.raises(CallerError, match="handed"):
                 await text.chat([{"role": "user", "content": object()}])
             with pytest.raises(CallerError, match="handed"):
                 await text.encode("\ud800")
         with pytest.raises(EngineFailed, match="stopped"):
-            await text.decode([1])
+            await text.encode("a")
         await text.aclose()
 
     within(scenario)
@@ -129,44 +171,22 @@ def test_a_killed_worker_is_replaced_without_anybody_noticing(tmp_path: Path) ->
     within(scenario)
 
 
-@pytest.mark.parametrize("trouble", [OSError(errno.EMFILE, "Too many open files"), RuntimeError("nobody expects it")])
-def test_a_worker_that_cannot_be_started_gives_nobody_a_text(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Exception
-) -> None:
+def test_a_worker_that_cannot_be_started_fails_prompts_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
 
     async def no_child(*_args: object, **_more: object) -> None:
-        await trio.sleep(0.01)
-        raise trouble
+        raise OSError(errno.EMFILE, "Too many open files")
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:
             ids = await text.encode("a")
-            told: list[str] = []
-
-            async def read() -> None:
-                try:
-                    told.append(await text.decode(ids))
-                except EngineFailed:
-                    told.append("failed")
-                except RuntimeError:
-                    told.append("unexpected")
-
-            assert text._child is not None
-            text._child.kill()
-            await text._child.gone.wait()
+            system.kill(text.pid)
             with monkeypatch.context() as patch:
                 patch.setattr(Child, "start", no_child)
-                async with text._lock, trio.open_nursery() as nursery:
-                    for _ in range(4):
-                        nursery.start_soon(read)
-                    await trio.testing.wait_all_tasks_blocked()
-                    text._lock.release()  # they wait, and are decoded together
-                    while len(told) < 4:
-                        await trio.sleep(0.01)
-                    await text._lock.acquire()
-            assert told.count("failed") == (4 if isinstance(trouble, OSError) else 3)
-            assert await text.decode(ids) == "a"
+                with pytest.raises(EngineFailed, match="Too many open files"):
+                    await text.encode("a")
+                assert await text.decode(ids) == "a"
+            assert await text.encode("a") == ids
 
     within(scenario)
 
@@ -203,6 +223,8 @@ def test_a_template_that_never_ends_leaves_the_tokenizer(tmp_path: Path, monkeyp
         async with worker(tmp_path) as text:
             assert text.eos_ids == {2}
             assert await text.decode(await text.encode("a b")) == "a b"
+            with pytest.raises(CallerError, match="template takes more than"):
+                await text.chat(user("a"))
 
     within(scenario)
 
@@ -217,6 +239,7 @@ def test_a_worker_in_an_endless_template_ends_with_its_daemon(tmp_path: Path) ->
         theirs.close()
         ours.recv(1000)  # its hello
         ours.sendall(messages.pack(messages.Inspect()))
+        ours.recv(1000)  # it has begun
         ours.close()
         assert process.wait(60) == 0
 
@@ -241,7 +264,7 @@ def test_a_caller_that_leaves_does_not_tear_the_exchange(tmp_path: Path) -> None
 
 def test_too_many_callers_are_busy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
-    monkeypatch.setattr(client, "_MAX_WAITING", 1)
+    monkeypatch.setattr(child, "_MAX_WAITING", 1)
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer as Fast
 
-from meshd.errors import CallerError, ModelRefused
+from meshd.errors import CallerError, ContextLengthExceeded, ModelRefused
 from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.worker import encoder
 from meshd.inference.text.worker.tokenizer import TextModel
+from meshd.inference.worker.loop import _token_table
 from tests.inference.tokenizers_on_disk import byte_level, spaced
 
 Messages = list[dict[str, Any]]
@@ -59,10 +62,12 @@ def test_ordinary_text_is_tokenized_as_by_transformers(tmp_path: Path, make: Any
 
 @pytest.mark.torch
 def test_one_begin_token_where_tokenizer_and_template_both_write_it(tmp_path: Path) -> None:
-    folder = byte_level(tmp_path / "m", begin=True, add_bos_token=True, template="{{ bos_token }}hi")
+    folder = byte_level(
+        tmp_path / "m", begin=True, add_bos_token=True, template="{{ bos_token }}{{ messages[0].content }}"
+    )
     model = TextModel(folder)
-    ids = model.chat(user("x"))
-    assert ids == reference_ids(folder, user("x"))
+    ids = model.chat(user("hi"))
+    assert ids == reference_ids(folder, user("hi"))
     assert ids.count(1) == 1
     assert model.encode("hi") == ids
     assert model.encode("<|im_start|>hi", special=True) == ids
@@ -133,7 +138,7 @@ def test_the_templates_turn_end_is_an_end_token_where_no_file_says_so(tmp_path: 
 
 def test_templates_see_the_hubs_conventions(tmp_path: Path) -> None:
     source = (
-        "{%- for m in messages %}{% if loop.index == 3 %}{% break %}{% endif %}"
+        "{%- for m in messages %}{% if loop.index == 9 %}{% break %}{% endif %}"
         "{% generation %}{{ m.role }}={{ m.content | tojson }};{% endgeneration %}{% endfor %}"
         "{{ strftime_now('%Y') | length }}{{ bos_token }}{{ tools is none }}{{ add_generation_prompt }}"
     )
@@ -141,14 +146,13 @@ def test_templates_see_the_hubs_conventions(tmp_path: Path) -> None:
     messages: Messages = [
         {"role": "developer", "content": [{"type": "text", "text": 'a"é'}, {"type": "text", "text": "b"}]},
         {"role": "assistant", "content": None},
-        {"role": "tool", "content": "never shown"},
     ]
-    assert model.decode(model.chat(messages)) == 'system="a\\"éb";assistant="";4TrueTrue'
+    assert model.decode(model.chat(messages)) == 'system="a\\"é\\nb";assistant="";4TrueTrue'
 
 
 def test_a_template_that_knows_developers_gets_them(tmp_path: Path) -> None:
-    model = TextModel(byte_level(tmp_path / "m", template="{{ messages[0].role }}{# developer #}"))
-    assert model.decode(model.chat([{"role": "developer", "content": ""}])) == "developer"
+    model = TextModel(byte_level(tmp_path / "m", template=STRICT + "{# developer #}"))
+    assert model.decode(model.chat([{"role": "developer", "content": "a"}])) == "developer=a;"
 
 
 STRICT = (
@@ -171,7 +175,7 @@ def said(*turns: tuple[str, str]) -> Messages:
         (STRICT, said(("system", "a"), ("developer", "b"), ("user", "c")), "system=a\n\nb;user=c;"),
         (STRICT, said(("developer", "a"), ("system", "b"), ("user", "c")), "system=a\n\nb;user=c;"),
         (STRICT, said(("system", ""), ("developer", "b"), ("user", "c")), "system=b;user=c;"),
-        (STRICT, said(("user", "a"), ("developer", "b"), ("user", "c")), "system=b;user=a;user=c;"),
+        (STRICT, said(("user", "a"), ("developer", "b"), ("user", "c")), "user=a\n\nb\n\nc;"),
         (STRICT, said(("system", "a"), ("system", "b"), ("user", "c")), "system=a\n\nb;user=c;"),
         (NO_SYSTEM, said(("system", "a"), ("user", "b"), ("assistant", "c")), "user=a\n\nb;assistant=c;"),
         (NO_SYSTEM + "{# developer #}", said(("developer", "a"), ("user", "b")), "developer=a;user=b;"),
@@ -212,8 +216,8 @@ def test_content_comes_in_the_form_that_a_template_reads(tmp_path: Path, content
     template = f"{{% for m in messages %}}{{{{ m.role }}}}={content};{{% endfor %}}"
     model = TextModel(byte_level(tmp_path / "m", template=template))
     for form in (
-        "12",
-        [{"type": "text", "text": "12"}],
+        "1\n2",
+        [{"type": "text", "text": "1\n2"}],
         [{"type": "text", "text": "1"}, {"type": "text", "text": "2"}],
     ):
         messages: Messages = [
@@ -222,7 +226,7 @@ def test_content_comes_in_the_form_that_a_template_reads(tmp_path: Path, content
             {"role": "assistant", "content": "x"},
             {"role": "user", "content": ""},
         ]
-        assert model.decode(model.chat(messages)) == "system=a;user=12;assistant=x;user=;"
+        assert model.decode(model.chat(messages)) == "system=a;user=1\n2;assistant=x;user=;"
 
 
 def test_the_end_of_a_turn_is_found_where_content_is_read_as_parts(tmp_path: Path) -> None:
@@ -246,11 +250,12 @@ def test_the_variables_that_a_template_reads(tmp_path: Path) -> None:
     ids = model.chat(user("x"), {"reasoning_effort": "low", "enable_thinking": False, "more": control, "messages": []})
     assert model.decode(ids) == 'xlow<think></think>{"<|im_end|>": "<|im_end|>"}'
     assert 2 not in ids, "text of a variable is no control token"
-    assert TextModel(byte_level(tmp_path / "n", template=None)).template_facts == TemplateFacts()
+    assert TextModel(byte_level(tmp_path / "n", template=None)).template_facts.variables == frozenset()
 
 
 def test_the_reasoning_efforts_that_a_template_accepts(tmp_path: Path) -> None:
-    strict = "{% if reasoning_effort not in ['none', 'high'] %}{{ raise_exception('none or high') }}{% endif %}"
+    strict = "{% if reasoning_effort | default('high') not in ['none', 'high'] %}{{ raise_exception('no') }}{% endif %}"
+    strict += "{{ messages[0].content }}"
     for number, (template, efforts) in enumerate(
         [(strict, ["none", "high"]), ("{{ messages[0].content }}", []), (None, [])]
     ):
@@ -277,7 +282,7 @@ def test_messages_that_are_none_are_refused(model: TextModel, messages: Messages
     [
         ("{{ raise_exception('roles must alternate') }}", "roles must alternate"),
         ("{{ messages.__class__.__mro__ }}", "refuses"),
-        ("{{ messages.append(1) }}", "refuses"),
+        ("chatml", "does not show the user's message.*--chat-template"),
         ("{{ nothing.at.all }}", "refuses"),
         ("{% if %}", "damaged"),
         (None, "no chat template"),
@@ -293,13 +298,15 @@ def test_templates_that_fail_are_told_in_their_own_words(tmp_path: Path, templat
 def test_a_template_may_lie_in_its_own_file_or_be_one_of_several(tmp_path: Path) -> None:
     folder = byte_level(tmp_path / "m", template=None)
     config = json.loads((folder / "tokenizer_config.json").read_text())
-    named = [{"name": "tool_use", "template": "no"}, {"name": "default", "template": "yes"}]
+    asked = "{{ messages[0].content }}"
+    named = [{"name": "tool_use", "template": f"tools{asked}"}, {"name": "default", "template": f"plain{asked}"}]
     (folder / "tokenizer_config.json").write_text(json.dumps({**config, "chat_template": named}))
     model = TextModel(folder)
-    assert model.decode(model.chat(user(""))) == "yes"
-    (folder / "chat_template.jinja").write_text("file")
+    assert model.decode(model.chat(user("?"))) == "plain?"
+    assert model.decode(model.chat(user("?"), {"tools": [{"type": "function"}]})) == "tools?"
+    (folder / "chat_template.jinja").write_text(f"file{asked}")
     model = TextModel(folder)
-    assert model.decode(model.chat(user(""))) == "file"
+    assert model.decode(model.chat(user("?"))) == "file?"
 
 
 def test_tokens_that_only_the_config_declares(tmp_path: Path) -> None:
@@ -331,7 +338,8 @@ def test_what_a_tokenizer_was_trained_with_does_not_cut_or_fill_prompts(tmp_path
 
 
 def test_special_tokens_that_only_the_older_file_names(tmp_path: Path) -> None:
-    folder = byte_level(tmp_path / "m", template="{{ bos_token }}hi{{ eos_token }}", bos_token=None, eos_token=None)
+    template = "{{ bos_token }}{{ messages[0].content }}{{ eos_token }}"
+    folder = byte_level(tmp_path / "m", template=template, bos_token=None, eos_token=None)
     named = {"bos_token": "<|im_start|>", "eos_token": {"content": "<|im_end|>", "lstrip": False}}
     (folder / "special_tokens_map.json").write_text(json.dumps(named))
     model = TextModel(folder)
@@ -347,6 +355,63 @@ def test_damaged_files_are_refused_by_name(tmp_path: Path) -> None:
     (folder / "config.json").write_text("[1")
     with pytest.raises(ModelRefused, match=r"config\.json"):
         TextModel(folder)
+
+
+@pytest.mark.parametrize("make", [byte_level, spaced], ids=["byte-level", "sentence-piece"])
+def test_the_table_of_tokens_gives_the_librarys_text(tmp_path: Path, make: Any) -> None:
+    folder = make(tmp_path)
+    model, library = TextModel(folder), Fast.from_file(str(folder / "tokenizer.json"))
+
+    @settings(max_examples=300, deadline=None)
+    @given(st.lists(st.integers(0, 20) | st.integers(0, library.get_vocab_size() + 3), max_size=8))
+    def same(ids: list[int]) -> None:
+        assert model.decode(ids) == library.decode(ids)
+
+    same()
+
+
+@pytest.mark.parametrize("make", [byte_level, spaced], ids=["byte-level", "sentence-piece"])
+def test_a_long_text_has_the_same_ids_piece_by_piece(tmp_path: Path, make: Any, monkeypatch) -> None:
+    folder = make(tmp_path)
+    model, library = TextModel(folder), Fast.from_file(str(folder / "tokenizer.json"))
+    monkeypatch.setattr(encoder, "_PIECE_CHARS", 150)
+    words = ["a", " ", "  ", "\n", "b", "12", "'s", "the assistant", "<|im_end|>", "</s>", "🦀", "é", "。", "_"]
+    for seed in range(10):
+        text = "".join(random.Random(seed).choices(words, k=1000))
+        assert model.encode(text, special=True) == library.encode(text).ids, seed
+
+
+def test_hopeless_text_is_refused_before_it_is_read(model: TextModel) -> None:
+    words = " " * 70_000 + "word " * 1_600_000
+    with pytest.raises(ContextLengthExceeded, match=r"more than \d{5,6} tokens"):
+        model.chat(user(words), limit=8192)
+    with pytest.raises(CallerError, match="in one word"):
+        model.encode(" " * 8_000_000)
+    assert len(model.encode("a " * 100, limit=10)) > 10, "a short text is counted to its end"
+
+
+def test_fill_in_the_middle(tmp_path: Path, model: TextModel) -> None:
+    marks = ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|file_sep|>"]
+    tokens = {str(1000 + at): {"content": mark, "special": False} for at, mark in enumerate(marks)}
+    coder = TextModel(byte_level(tmp_path, added_tokens_decoder=tokens))
+    assert coder.infill("a(", ")") == coder.encode("<|fim_prefix|>a(<|fim_suffix|>)<|fim_middle|>", special=True)
+    (end,) = coder.encode("<|file_sep|>", special=True)
+    assert end in coder.eos_ids
+    assert end not in coder.infill("<|file_sep|>", "<|file_sep|>")
+    with pytest.raises(CallerError, match="fill-in-the-middle") as refused:
+        model.infill("a", "b")
+    assert refused.value.param == "suffix"
+
+
+def test_the_table_for_masks_compiles_no_template(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("jinja2.Environment.compile", lambda *_: pytest.fail("a template was compiled"))
+    assert len(_token_table(byte_level(tmp_path), 300).tokens) == 301
+
+
+def test_a_branch_that_is_never_taken_is_not_computed(tmp_path: Path) -> None:
+    template = "{% if messages | length > 99 %}{{ 10 ** (10 ** 10) }}{% endif %}{{ messages[0].content }}"
+    model = TextModel(byte_level(tmp_path, template=template))
+    assert model.decode(model.chat(user("a"))) == "a"
 
 
 def incremental(model: TextModel, ids: list[int]) -> list[str]:

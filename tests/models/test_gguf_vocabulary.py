@@ -104,10 +104,10 @@ def llama_vocabulary(path: Path) -> Iterator[Any]:
 
 
 def llama_ids(vocabulary: Any, text: str, *, marks: bool) -> list[int]:
-    """``marks``: control tokens are read as such, and the begin token stands in the text if the model wants one."""
+    """``marks``: control tokens are read as such."""
     data = text.encode()
     ids = (ctypes.c_int32 * (len(data) + 8))()
-    count = library.llama_tokenize(vocabulary, data, len(data), ids, len(ids), not marks, marks)
+    count = library.llama_tokenize(vocabulary, data, len(data), ids, len(ids), True, marks)
     return list(ids[:count])
 
 

@@ -1,6 +1,6 @@
-"""The messages between a daemon and its text worker: one request, one answer, each a length and a tagged msgpack map.
+"""The messages between a daemon and its text worker: each is a length and a tagged msgpack map.
 
-Calls are short and strictly sequential, so there are no streams and no credit.
+A request gets `Began` and then its answer. Calls are strictly sequential, so there are no streams and no credit.
 """
 
 from __future__ import annotations
@@ -11,11 +11,14 @@ from typing import Any, Final
 from msgspec import Struct
 
 from meshd.inference.text.grammar import AnswerGrammar
+from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
 from meshd.links import codec
 
 LENGTH: Final = struct.Struct(">I")
 MAX_BYTES: Final = 64 << 20
+TEMPORARY: Final = "temporary"
+"""The argument of a worker that ends when it is idle."""
 
 
 class _Tagged(Struct, tag=True):
@@ -27,6 +30,15 @@ class Encode(_Tagged):
 
     text: str
     special: bool
+    limit: int | None
+
+
+class Infill(_Tagged):
+    """`Text.infill`. The answer is `Encoded`."""
+
+    prefix: str
+    suffix: str
+    limit: int | None
 
 
 class Chat(_Tagged):
@@ -34,18 +46,12 @@ class Chat(_Tagged):
 
     messages: list[dict[str, Any]]
     variables: dict[str, Any]
+    continue_final: bool
+    limit: int | None
 
 
-class Decode(_Tagged):
-    """`Text.decode` for several lists of ids, each with its ``markup``. The answer is `Decoded`."""
-
-    lists: list[tuple[list[int], bool]]
-
-
-class ReadPiece(_Tagged):
-    """`Text.piece`. The answer is `RawBytes`."""
-
-    token: int
+class ReadVocabulary(_Tagged):
+    """Asks for all that is known without the template, which may never end. The answer is `VocabularyFacts`."""
 
 
 class CompileGrammar(_Tagged):
@@ -55,7 +61,7 @@ class CompileGrammar(_Tagged):
 
 
 class RawBytes(_Tagged):
-    """A token's bytes, or a compiled grammar."""
+    """A compiled grammar."""
 
     data: bytes
 
@@ -78,22 +84,28 @@ class Encoded(_Tagged):
     ids: list[codec.TokenId]
 
 
-class Decoded(_Tagged):
-    """For each list of ids, its text or its error."""
-
-    texts: list[str | TextError]
+class Began(_Tagged):
+    """The worker has started, or has read a request. Whatever fails before this is not the request's fault."""
 
 
 class TokenizerFacts(_Tagged):
-    """What is known of the tokenizer and its template. A worker also sends this unasked when it has started."""
+    """What is known of the tokenizer and its template."""
 
     eos_ids: frozenset[int]
     template: TemplateFacts
     sampling: dict[str, int | float]
 
 
-TextRequest = Encode | Chat | Decode | ReadPiece | CompileGrammar | Inspect
-TextAnswer = Encoded | Decoded | RawBytes | TokenizerFacts | TextError
+class VocabularyFacts(_Tagged):
+    """The tokens' bytes. ``fault`` says why the model has no tokenizer, if so."""
+
+    tokens: PackedTokens
+    facts: TokenizerFacts
+    fault: str
+
+
+TextRequest = Encode | Infill | Chat | ReadVocabulary | CompileGrammar | Inspect
+TextAnswer = Began | Encoded | RawBytes | TokenizerFacts | VocabularyFacts | TextError
 
 
 def pack(message: TextRequest | TextAnswer) -> bytes:

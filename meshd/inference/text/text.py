@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from meshd.errors import CallerError
-from meshd.inference.masks import compile_grammar
+from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
 
@@ -16,7 +15,8 @@ from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
 class TemplateFacts:
     """A chat template's capabilities: ``variables`` that it reads beside the messages, and the values of ``reasoning_effort``
     that it accepts. ``thinks``: answers may hold reasoning between ``think_tags``. ``tools``: the format of its tool calls,
-    if it renders tools in a known one. ``call_end_ids`` also end an answer that may call tools."""
+    if it renders tools in a known one. ``call_end_ids`` also end an answer that may call tools. ``fault`` says why the
+    model cannot chat at all, and ``warning`` what its owner should know if it can."""
 
     variables: frozenset[str] = frozenset()
     efforts: frozenset[str] = frozenset()
@@ -24,10 +24,26 @@ class TemplateFacts:
     think_tags: tuple[str, str] = THINK_TAGS[0]
     tools: ToolFormat | None = None
     call_end_ids: frozenset[int] = frozenset()
+    fault: str = ""
+    warning: str = ""
 
 
-class Text(Protocol):
-    """A tokenizer and a chat template. Calls may raise CallerError (bad messages) or EngineFailed (the worker died)."""
+class Compiler(Protocol):
+    """The part of `Text` that needs no model."""
+
+    async def grammar(self, grammar: AnswerGrammar) -> bytes:
+        """Check and compile a grammar for `Constraint`. Raises GrammarFailed."""
+        ...
+
+    async def aclose(self) -> None: ...
+
+
+class Text(Compiler, Protocol):
+    """A tokenizer and a chat template. Calls may raise CallerError (bad messages) or EngineFailed (the worker died).
+
+    With ``limit``, a text of far more tokens than that raises ContextLengthExceeded before all of it is read. The ids that are
+    returned may still be more than ``limit``.
+    """
 
     @property
     def eos_ids(self) -> frozenset[int]:
@@ -42,16 +58,26 @@ class Text(Protocol):
         """The sampling parameters in the model's generation config, unchecked."""
         ...
 
-    async def encode(self, text: str, *, special: bool = False) -> list[int]:
+    async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
         """Ids of raw text, with the begin token where the tokenizer adds one. ``special`` False: text never becomes
         a control token."""
         ...
 
+    async def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
+        """Ids that ask for the text between ``prefix`` and ``suffix`` (fill-in-the-middle). The tokens that end such an answer
+        are among `eos_ids`. Raises CallerError for a model without markers for it."""
+        ...
+
     async def chat(
-        self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        variables: Mapping[str, Any] | None = None,
+        *,
+        continue_final: bool = False,
+        limit: int | None = None,
     ) -> list[int]:
-        """Ids of messages through the template, which sees ``variables`` too. Their text never becomes control tokens. The role
-        ``developer`` is ``system`` to a template that does not know it."""
+        """Ids of messages through the template, which sees ``variables`` too. Their text never becomes control tokens, and none
+        of it is lost. With ``continue_final``, a last message by the assistant stays open unless it calls tools."""
         ...
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
@@ -63,11 +89,17 @@ class Text(Protocol):
         """The bytes of one token, which may be part of a character."""
         ...
 
-    async def grammar(self, grammar: AnswerGrammar) -> bytes:
-        """Check and compile a grammar for `Constraint`. Raises GrammarFailed."""
-        ...
 
-    async def aclose(self) -> None: ...
+def too_long(tokens: int, limit: int, param: str) -> ContextLengthExceeded:
+    """The error for a text whose beginning has ``tokens`` already."""
+    return ContextLengthExceeded(
+        f"the prompt has more than {tokens} tokens and the model a context of {limit}", param=param
+    )
+
+
+def no_infill() -> CallerError:
+    """The error of `Text.infill`."""
+    return CallerError("this model has no markers for fill-in-the-middle, so it cannot take a suffix", param="suffix")
 
 
 # --- the rehearsal model ----------------------------------------------------------------------------------------------
@@ -77,6 +109,9 @@ class Text(Protocol):
 
 class HashText:
     """Bytes as token ids."""
+
+    def __init__(self, compiler: Compiler) -> None:
+        self._compiler = compiler
 
     @property
     def eos_ids(self) -> frozenset[int]:
@@ -90,11 +125,21 @@ class HashText:
     def sampling(self) -> Mapping[str, int | float]:
         return {}
 
-    async def encode(self, text: str, *, special: bool = False) -> list[int]:  # noqa: ARG002 - the contract's; there are none
-        return list(text.encode())
+    async def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
+        del special  # there are no control tokens
+        return _byte_ids(text, limit, "prompt")
+
+    async def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
+        del prefix, suffix, limit
+        raise no_infill()
 
     async def chat(
-        self, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any] | None = None
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        variables: Mapping[str, Any] | None = None,
+        *,
+        continue_final: bool = False,
+        limit: int | None = None,
     ) -> list[int]:
         del variables  # none are read
         lines = []
@@ -103,7 +148,9 @@ class HashText:
             if not isinstance(role, str) or not isinstance(content, str):
                 raise CallerError(f"messages[{index}] needs a role and a content, both text", param="messages")
             lines.append(f"{'system' if role == 'developer' else role}: {content}\n")
-        return list("".join([*lines, "assistant: "]).encode())
+        text = "".join(lines)
+        continued = continue_final and text and messages[-1]["role"] == "assistant"
+        return _byte_ids(text[:-1] if continued else f"{text}assistant: ", limit, "messages")
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         del markup  # there are no control tokens
@@ -113,7 +160,13 @@ class HashText:
         return bytes([token])
 
     async def grammar(self, grammar: AnswerGrammar) -> bytes:
-        return compile_grammar(grammar)
+        return await self._compiler.grammar(grammar)
 
     async def aclose(self) -> None:
-        """Nothing to stop."""
+        await self._compiler.aclose()
+
+
+def _byte_ids(text: str, limit: int | None, param: str) -> list[int]:
+    if limit is not None and len(text) > 8 * limit:
+        raise too_long(8 * limit, limit, param)
+    return list(text.encode())

@@ -23,6 +23,14 @@ _NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # llama.cpp's token typ
 LIBRARY_KEY: Final = "gguf_vocabulary"
 """In ``tokenizer_config.json``: the GGUF's own keys with their types, where only llama.cpp can read them."""
 
+TEMPLATES_FILE: Final = "meshd-templates.json"
+"""A GGUF's further chat templates by name. The file lies beside the digest, which was defined without it."""
+
+_CONFIG_KEYS: Final = frozenset(
+    {"tokenizer_class", "add_bos_token", "clean_up_tokenization_spaces", "chat_template"}
+    | {"bos_token", "eos_token", "unk_token", "pad_token"}
+)
+
 _ENDS: Final = frozenset(
     [
         "<|eot_id|>",
@@ -198,6 +206,12 @@ def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Jso
     del config["add_bos_token"]  # the library decides
     keys = [key for key in metadata if key.startswith("tokenizer.ggml.") or key == "general.name"]
     return {**config, LIBRARY_KEY: {key: [types[key], metadata[key]] for key in keys}}
+
+
+def is_of_gguf(config: Mapping[str, Any]) -> bool:
+    """True for a ``tokenizer_config.json`` that this module has written. transformers writes more keys."""
+    written = {"add_bos_token", "clean_up_tokenization_spaces"} <= config.keys() <= _CONFIG_KEYS
+    return written or LIBRARY_KEY in config
 
 
 def end_tokens(metadata: Mapping[str, Any]) -> list[int]:

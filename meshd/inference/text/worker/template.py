@@ -1,13 +1,11 @@
-"""A model's chat template, run in jinja2's immutable sandbox with the conventions of the Hub.
+"""A model's chat template, which is made to show every message.
 
-Owns rendering only; `tokenizer.py` makes the tokens. The daemon enforces the time limit, because an untrusted template cannot be
-stopped from inside. Templates see ``messages``, ``add_generation_prompt``, the special tokens by name, the request's own
-variables, ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls; ``tools`` is none unless given.
+Templates refuse many conversations, and skip messages of others without a word. So a template is asked what it can show: small
+conversations whose texts are marks are rendered once, and the marks are looked for. Every conversation is fitted to that
+(`conversation.py`). Its fitted form is first rendered with marks too, and if one is missing, a plainer form is taken. The
+plainest is a single message of the user.
 
-A template may not know the role ``developer``, want one system message at most, or none at all. `_forms` lists the same
-conversation in these forms, and the first one that the template accepts is taken. Some templates, mostly of vision models, read a
-message's content as a list of parts and silently drop a string: `ChatTemplate._in_parts`.
-
+Templates see ``messages``, ``add_generation_prompt``, ``tools``, the special tokens by name, and the request's own variables.
 Errors: CallerError with the template's message.
 """
 
@@ -15,219 +13,263 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
-from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
-from typing import Any, NoReturn
-
-import jinja2
-from jinja2 import meta, nodes
-from jinja2.ext import Extension, LoopControlExtension
-from jinja2.parser import Parser
-from jinja2.sandbox import ImmutableSandboxedEnvironment
+import itertools
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
 
 from meshd.errors import CallerError
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat, format_of
+from meshd.inference.text.worker.conversation import (
+    REASONING,
+    Abilities,
+    Message,
+    Messages,
+    fit,
+    plain_tool,
+    transcript,
+)
+from meshd.inference.text.worker.jinja import Jinja, strftime_now
 
-MAX_CHARS = 16 << 20
-ROLES = ("system", "developer", "user", "assistant", "tool")
-_INSTRUCTIONS = ("system", "developer")
-_EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
-_WORD = "lighthouse"  # a marker that occurs in no template
+_EFFORTS: Final = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+_WORD: Final = "lighthouse"  # occurs in no template
+_MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
+_OPEN_END: Final = f"{_WORD}end"
+_SCHEMA: Final = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
+_TOOL: Final = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": _SCHEMA}}
+_CALL: Final = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
+_AS_PART: Final = "content"
+_PRINTED_PART: Final = re.compile(r"""type['"]: ['"]thinking""")
+_REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _AS_PART)
 
-Messages = Sequence[Mapping[str, Any]]
+_LETTERS: Final[Mapping[str, Message]] = {
+    "s": {"role": "system", "content": "?"},
+    "d": {"role": "developer", "content": "?"},
+    "u": {"role": "user", "content": "?"},
+    "a": {"role": "assistant", "content": "?"},
+    "c": {"role": "assistant", "content": "", "tool_calls": [_CALL]},
+    "t": {"role": "tool", "content": "?", "tool_call_id": _CALL["id"], "name": _WORD},
+    "C": {"role": "assistant", "content": "?", "tool_calls": [_CALL], REASONING: "so"},
+    "r": {"role": "assistant", "content": "", "tool_calls": [_CALL], REASONING: f"{_WORD}1000x"},
+    "R": {"role": "assistant", "content": "?", REASONING: f"{_WORD}1000x"},
+    "-": {"role": "user", "content": ""},
+    "_": {"role": "assistant", "content": ""},
+}
+"""The messages of trial conversations. ``?`` becomes a mark."""
 
-
-class _Generation(Extension):
-    """``{% generation %}`` marks the assistant's text for training; here its body is just rendered."""
-
-    tags = {"generation"}  # noqa: RUF012  # jinja2 declares it so
-
-    def parse(self, parser: Parser) -> list[nodes.Node]:
-        next(parser.stream)
-        return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+Variables = Mapping[str, Any]
 
 
 class ChatTemplate:
-    """One template; ``special`` are the special tokens by name (``bos_token`` ...)."""
+    """One template; ``special`` are the special tokens by name (``bos_token`` ...). ``of_gguf``: it gets what ``llama-server``
+    gives it. Raises CallerError for one that cannot show a single question."""
 
-    def __init__(self, source: str, special: Mapping[str, str]) -> None:
-        environment = ImmutableSandboxedEnvironment(
-            trim_blocks=True, lstrip_blocks=True, extensions=[LoopControlExtension, _Generation]
-        )
-        environment.filters["tojson"] = _to_json
-        environment.globals["raise_exception"] = _raise
-        environment.globals["strftime_now"] = _now
-        self._fixed = {**special, "tools": None, "documents": None}
-        self._knows_developer = "developer" in source
-        try:
-            self._template = environment.from_string(source)
-            variables = meta.find_undeclared_variables(environment.parse(source))
-        except jinja2.TemplateError as error:
-            raise CallerError(f"the model's chat template is damaged: {error}", param="messages") from error
-        own = {"messages", "add_generation_prompt", *self._fixed}
-        tags = next((pair for pair in THINK_TAGS if any(tag in source for tag in pair)), None)
-        self.facts = TemplateFacts(
-            frozenset(variables - own), thinks=tags is not None, think_tags=tags or THINK_TAGS[0]
-        )
+    def __init__(self, source: str, special: Mapping[str, str], *, of_gguf: bool = False) -> None:
+        self._jinja = Jinja(source)
+        self._special = {**special, "documents": None}
+        self._of_gguf = of_gguf
+        self._names_developer = "developer" in source
+        self._defaults: Variables = {}
+        self._in_parts: frozenset[str] = frozenset()
+        self._reasoning_key = REASONING
+        self._needs_reasoning = False
+        self._find_question()
+        self._find_spelling()
+        spelled = source + self._tried(_talk("u"), {})  # some templates put their tags together
+        tags = next((pair for pair in THINK_TAGS if any(tag in spelled for tag in pair)), None)
+        variables = self._jinja.variables - {"messages", "add_generation_prompt", "tools", *self._special}
+        self.facts = TemplateFacts(variables, thinks=tags is not None, think_tags=tags or THINK_TAGS[0])
 
-    def render(
-        self, messages: Messages, variables: Mapping[str, Any] | None = None, *, add_generation_prompt: bool = True
-    ) -> str:
-        """The text of the conversation. Raises CallerError."""
-        seen = {**(variables or {}), **self._fixed, "add_generation_prompt": add_generation_prompt}
-        seen["tools"] = (variables or {}).get("tools")
-        refusal: CallerError | None = None
-        for form in _forms(messages, knows_developer=self._knows_developer):
-            try:
-                return self._render(seen, form, self._in_parts)
-            except CallerError as error:
-                refusal = refusal or error  # of the form that is closest to what was sent
-        assert refusal is not None  # noqa: S101  # there is one form at least
-        raise refusal
-
-    @functools.cached_property
-    def _in_parts(self) -> frozenset[str]:
-        """The roles whose content the template reads as parts. A word is rendered as a string first, then as a part."""
-        user, assistant = {"role": "user", "content": "question"}, {"role": "assistant", "content": _WORD}
-        talks = {
-            "user": [{**user, "content": _WORD}],
-            "assistant": [user, assistant],
-            "system": [{"role": "system", "content": _WORD}, user],
-        }
-        found: frozenset[str] = frozenset()
-        for role, talk in talks.items():
-            if not self._shows_word(talk, found) and self._shows_word(talk, found | {role}):
-                found |= {role}
-        return found
-
-    def _shows_word(self, talk: Messages, in_parts: frozenset[str]) -> bool:
-        try:
-            return _WORD in self._render({**self._fixed, "add_generation_prompt": False}, talk, in_parts)
-        except CallerError:
-            return False
+    def render(self, messages: Messages, variables: Variables | None = None, *, continue_final: bool = False) -> str:
+        """The text of the conversation, up to where the assistant goes on. Raises CallerError."""
+        variables, last = variables or {}, messages[-1]
+        if not continue_final or last["role"] != "assistant" or last.get("tool_calls"):
+            return self._with_any_tools(messages, variables, closed=True)
+        if not last["content"] and not last.get(REASONING):
+            return self._with_any_tools(messages[:-1], variables, closed=True)
+        marked = {**last, "content": last["content"] + _OPEN_END}
+        text, found, _ = self._with_any_tools([*messages[:-1], marked], variables, closed=False).rpartition(_OPEN_END)
+        if not found:
+            raise CallerError("the chat template cannot continue the assistant's last message", param="messages")
+        return text
 
     def efforts(self) -> list[str]:
         """The known values of ``reasoning_effort`` that are not refused; none where it is not read."""
-        found = []
-        for effort in _EFFORTS if "reasoning_effort" in self.facts.variables else ():
-            with contextlib.suppress(CallerError):
-                self.render([{"role": "user", "content": "question"}], {"reasoning_effort": effort})
-                found.append(effort)
-        return found
+        efforts = _EFFORTS if "reasoning_effort" in self.facts.variables else ()
+        return [effort for effort in efforts if self._tried(_talk("u"), {"reasoning_effort": effort})]
 
     def tool_format(self) -> ToolFormat | None:
         """The format of its calls; None if that is unknown, or if the template drops tools or their results."""
-        schema = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
-        tool = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": schema}}
-        call = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
-        talk: Messages = [
-            {"role": "user", "content": "question"},
-            {"role": "assistant", "content": "", "tool_calls": [call]},
-            {"role": "tool", "content": f"{_WORD}2", "tool_call_id": call["id"], "name": _WORD},
-        ]
-        try:
-            text = self.render(talk, {"tools": [tool]})
-        except CallerError:
-            return None
+        talk = [*_talk("u"), _LETTERS["c"], {**_LETTERS["t"], "content": f"{_WORD}2"}]
+        text = self._tried(talk, {"tools": [_TOOL]})
         return format_of(text, _WORD) if f"{_WORD}1" in text and f"{_WORD}2" in text else None
 
-    def _render(self, variables: Mapping[str, Any], messages: Messages, in_parts: frozenset[str]) -> str:
-        given = [_as_parts(message) if message["role"] in in_parts else message for message in messages]
-        parts: list[str] = []
-        size = 0
+    def turn_end(self) -> str:
+        """What the template writes after the assistant's text."""
+        talk = _talk("ua")
+        _, found, rest = self._tried(talk, {}, closed=False).rpartition(talk[-1]["content"])
+        return rest.lstrip() if found else ""
+
+    # --- fitting ------------------------------------------------------------------------------------------------------
+
+    def _with_any_tools(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
+        """Tools on whose schema the template fails are given to it in a plainer form."""
         try:
-            for part in self._template.generate({**variables, "messages": given}):
-                parts.append(part)
-                size += len(part)
-                if size > MAX_CHARS:
-                    raise CallerError(f"the chat template makes more than {MAX_CHARS} characters", param="messages")
+            return self._whole(messages, variables, closed=closed)
         except CallerError:
-            raise
-        except Exception as error:  # an untrusted template can raise anything
-            raise CallerError(f"the chat template refuses these messages: {error}", param="messages") from error
-        return "".join(parts)
+            tools = variables.get("tools") or ()
+            plain = [tool if self._tried(_talk("u"), {"tools": [tool]}) else plain_tool(tool) for tool in tools]
+            if plain == list(tools):
+                raise
+        return self._whole(messages, {**variables, "tools": plain}, closed=closed)
 
+    def _whole(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
+        """Render the first form in which no text is lost."""
+        outline = _marked(messages)
+        marks = set(_MARK.findall(str(outline)))
+        tried: list[Messages] = []
+        refusal: CallerError | None = None
+        for form in self._forms():
+            if (fitted := form(outline)) in tried:
+                continue
+            tried.append(fitted)
+            try:
+                if marks.issubset(_MARK.findall(self._render(fitted, variables, closed=closed))):
+                    return self._render(form(messages), variables, closed=closed)
+            except CallerError as error:
+                refusal = refusal or error  # of the form that is closest to what was sent
+        raise refusal or CallerError("the chat template leaves out some of these messages", param="messages")
 
-def _as_parts(message: Mapping[str, Any]) -> Mapping[str, Any]:
-    return {**message, "content": [{"type": "text", "text": message["content"]}]}
+    def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
+        """Ways to fit a conversation, the closest to what was sent first."""
+        can, joint = self._abilities, "\n" if self._of_gguf else "\n\n"
+        strict = Abilities(system=can.system, tools=can.tools, text_with_call=can.text_with_call)
+        for each in (can, strict, replace(strict, tools=False)):
+            yield functools.partial(fit, can=each, system_joint=joint)
+            yield functools.partial(fit, can=replace(each, system=False), system_joint=joint)
+        yield transcript
 
+    # --- what the template can show -----------------------------------------------------------------------------------
 
-def _forms(messages: Messages, *, knows_developer: bool) -> Iterator[Messages]:
-    """The conversation in the forms that templates accept, the closest to what was sent first."""
-    yield messages if knows_developer else _without_developer(messages)
-    instructions = [message for message in messages if message["role"] in _INSTRUCTIONS]
-    if instructions:
-        rest = [message for message in messages if message["role"] not in _INSTRUCTIONS]
-        system = _joined(*instructions)
-        yield [system, *rest]
-        if rest and rest[0]["role"] == "user":
-            yield [{**_joined(system, rest[0]), "role": "user"}, *rest[1:]]
-
-
-def _without_developer(messages: Messages) -> Messages:
-    """``developer`` as ``system``, joined with a system message beside it: templates that expect one may drop a second."""
-    found: list[Mapping[str, Any]] = []
-    for message in messages:
-        roles = {found[-1]["role"] if found else None, message["role"]}
-        if "developer" in roles and roles <= set(_INSTRUCTIONS):
-            found[-1] = _joined(found[-1], message)
+    def _find_question(self) -> None:
+        """Find defaults with which the template shows a question: how it wants no tools, and the variables that it needs."""
+        no_tools: list[Variables] = [{}, {"tools": None}] if self._of_gguf else [{"tools": None}, {}]
+        blank = dict.fromkeys(self._jinja.variables - {"tools"}, "")
+        choices = itertools.product(("u", "su"), (*no_tools, {"tools": []}, blank), ((), ("user",)))
+        for talk, self._defaults, in_parts in choices:
+            self._in_parts = frozenset(in_parts)
+            if self._shows(talk):
+                break
         else:
-            found.append(message)
-    return [{**message, "role": "system"} if message["role"] == "developer" else message for message in found]
+            self._defaults, self._in_parts = no_tools[0], frozenset()
+            self._render(_talk("u"), {})  # raises the template's own words, if it has any
+            raise CallerError("the model's chat template does not show the user's message", param="messages")
+        for name in list(blank) if self._defaults is blank else ():
+            del blank[name]
+            if not self._shows(talk):
+                blank[name] = ""
 
+    def _find_spelling(self) -> None:
+        """Find the roles whose content the template reads as a list of parts, and its name for reasoning."""
+        answer = {**_LETTERS["R"], "content": _OPEN_END}
+        self._needs_reasoning = not self._shows("uau") and _OPEN_END in self._tried([*_talk("u"), answer], {})
+        for role, talk in (("assistant", "uau"), ("system", "su"), ("developer", "du"), ("tool", "uct")):
+            if not self._shows(talk):
+                self._in_parts |= {role}
+                self._in_parts -= set() if self._shows(talk) else {role}
+        for self._reasoning_key in _REASONING_KEYS:
+            texts = (self._tried(_talk(talk), _tools_of(talk), closed=False) for talk in ("urt", "uR"))
+            if any(_LETTERS["r"][REASONING] in text and not _PRINTED_PART.search(text) for text in texts):
+                return
+        self._reasoning_key = REASONING
 
-def _joined(*messages: Mapping[str, Any]) -> Mapping[str, Any]:
-    return {"role": "system", "content": "\n\n".join(filter(None, (message["content"] for message in messages)))}
+    @functools.cached_property
+    def _abilities(self) -> Abilities:
+        developer = self._names_developer and self._shows("du")
+        return Abilities(
+            system=self._shows("su"),
+            developer=developer,
+            several_systems=self._shows("ssu", *(("sdu", "dsu", "ddu") if developer else ())),
+            late_system=self._shows("usu", "sus", "suasu", *(("udu", "sud") if developer else ()), in_order=True),
+            empty=self._shows("u_u", "-au"),
+            repeated_user=self._shows("uu", "uauu"),
+            repeated_assistant=self._shows("uaau"),
+            assistant_first=self._shows("au"),
+            tools=self._shows("uct", "uctau"),
+            lone_call=self._shows("ucu", "uc"),
+            lone_result=self._shows("ut", "uatau", "tu"),
+            user_after_result=self._shows("uctu", "uctuau"),
+            text_with_call=self._shows("uCt", "uCtau"),
+            text_before_call=self._shows("uactau"),
+            call_reasoning=self._shows("urt"),
+            past_call_reasoning=self._shows("urtau"),
+        )
 
+    def _shows(self, *talks: str, in_order: bool = False) -> bool:
+        """True if every mark of these conversations is rendered. ``in_order``: each after the one before it."""
+        for letters in talks:
+            talk = _talk(letters)
+            marks = _MARK.findall(str(talk))
+            found = list(dict.fromkeys(_MARK.findall(self._tried(talk, _tools_of(letters)))))
+            if found != marks if in_order else set(found) != set(marks):
+                return False
+        return True
 
-def plain_messages(messages: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Messages with a known role and one string each. Raises CallerError naming what is wrong."""
-    if not messages:
-        raise CallerError("messages is empty", param="messages")
-    return [
-        {**message, "role": _role(message, at), "content": _content(message, at)} for at, message in enumerate(messages)
-    ]
-
-
-def _role(message: Mapping[str, Any], at: int) -> str:
-    role = message.get("role")
-    if role not in ROLES:
-        raise CallerError(f"messages[{at}].role is not one of {', '.join(ROLES)}", param="messages")
-    return str(role)
-
-
-def _content(message: Mapping[str, Any], at: int) -> str:
-    content = message.get("content")
-    if content is None:
+    def _tried(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
+        """The text, or "" if the template refuses."""
+        with contextlib.suppress(CallerError):
+            return self._render(messages, variables, closed=closed)
         return ""
-    if isinstance(content, str):
-        return content
-    if not isinstance(content, Sequence):
-        raise CallerError(f"messages[{at}].content is neither a string nor a list of parts", param="messages")
-    texts = []
-    for part in content:
-        if not isinstance(part, Mapping) or part.get("type") != "text" or not isinstance(part.get("text"), str):
-            raise CallerError(f"messages[{at}].content has a part that is not text", param="messages")
-        texts.append(part["text"])
-    return "".join(texts)
+
+    # --- rendering ----------------------------------------------------------------------------------------------------
+
+    def _render(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
+        dates = {"date_string": "%d %b %Y", "datetime": "%b %d %Y"} if self._of_gguf else {}
+        return self._jinja.render(
+            {
+                **{name: strftime_now(layout) for name, layout in dates.items()},
+                **self._defaults,
+                **{name: value for name, value in variables.items() if value or name != "tools"},
+                **self._special,
+                "messages": [self._spelled(message) for message in messages],
+                "add_generation_prompt": closed,
+            }
+        )
+
+    def _spelled(self, message: Message) -> Message:
+        """The message with its content and its reasoning where the template reads them."""
+        text, thought = {"type": "text", "text": message["content"]}, message.get(REASONING)
+        if thought and self._reasoning_key == _AS_PART:
+            return {**message, "content": [{"type": "thinking", "thinking": thought}, text]}
+        if thought:
+            message = {**message, self._reasoning_key: thought}
+        elif self._needs_reasoning and message["role"] == "assistant":
+            message = {**message, REASONING: ""}
+        return {**message, "content": [text]} if message["role"] in self._in_parts else message
 
 
-def _to_json(
-    value: Any,
-    ensure_ascii: bool = False,
-    indent: int | None = None,
-    separators: tuple[str, str] | None = None,
-    sort_keys: bool = False,
-) -> str:
-    """The Hub's ``tojson`` filter, with its argument order. jinja2's would escape HTML."""
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+def _talk(letters: str) -> Sequence[Message]:
+    return _marked([_LETTERS[letter] for letter in letters], reasoning=True)
 
 
-def _raise(message: object) -> NoReturn:
-    raise jinja2.TemplateError(str(message))
+def _tools_of(letters: str) -> Variables:
+    return {"tools": [_TOOL]} if set(letters) & set("cCrt") else {}
 
 
-def _now(layout: str) -> str:
-    return datetime.now().astimezone().strftime(layout)
+def _marked(messages: Messages, *, reasoning: bool = False) -> list[Message]:
+    """The conversation with a mark of its own for each text and each call's arguments. Templates drop old reasoning on purpose,
+    so it gets no mark, and is kept as it is only with ``reasoning``."""
+    marks = (f"{_WORD}{number}x" for number in itertools.count())
+    outline: list[Message] = []
+    for message in messages:
+        marked = {**message, "content": message["content"] and next(marks)}
+        if message.get(REASONING) and not reasoning:
+            marked[REASONING] = "so"
+        if calls := message.get("tool_calls"):
+            marked["tool_calls"] = [
+                {**call, "function": {**call["function"], "arguments": {"a": next(marks)}}} for call in calls
+            ]
+        outline.append(marked)
+    return outline

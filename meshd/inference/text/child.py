@@ -1,0 +1,154 @@
+"""One child process that answers the requests of `messages.py`, one at a time, and its restarts.
+
+Calls are shielded, so cancellation never leaves half a message. A child that takes too long is killed, and the next call starts a
+new one. A request that hangs or crashes a child therefore fails alone.
+
+Errors: `Overtaxed` for such a request, EngineFailed when no child can be started, Busy when too many calls wait, and the error
+that the child answers with.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+import trio
+
+from meshd.errors import (
+    BadFrame,
+    Busy,
+    CallerError,
+    ContextLengthExceeded,
+    EngineFailed,
+    GrammarFailed,
+    ModelRefused,
+)
+from meshd.inference.process import Child
+from meshd.inference.text import messages as wire
+from meshd.links.codec import unpack_untrusted
+
+_START_S: Final = 60.0
+_MAX_WAITING: Final = 256
+_ENVIRONMENT: Final = {"TOKENIZERS_PARALLELISM": "false"}  # each thread would count against the memory limit
+
+_T = TypeVar("_T")
+
+
+class Overtaxed(Exception):
+    """A request took more time or memory than a child may use. The message says which."""
+
+
+class _Lost(Exception):
+    """The child died, or was killed because it was too ``slow``."""
+
+    def __init__(self, reason: str, *, slow: bool) -> None:
+        super().__init__(reason)
+        self.slow = slow
+
+
+class TextChild:
+    """Runs ``python -m module`` when a call needs it. The child may end by itself while it is idle."""
+
+    def __init__(
+        self, nursery: trio.Nursery, module: str, arguments: Sequence[str], log: Callable[[str], None]
+    ) -> None:
+        self._nursery = nursery
+        self._module = module
+        self._arguments = arguments
+        self._log = log
+        self._lock = trio.Lock()
+        self._child: Child | None = None
+        self._buffer = bytearray()
+        self._closed = False
+
+    @property
+    def pid(self) -> int | None:
+        """The child's process, while there is one."""
+        return None if self._child is None or self._child.gone.is_set() else self._child.pid
+
+    async def call(self, request: bytes, shape: type[_T], limit_s: float) -> _T:
+        """Send a packed request, and return its answer. The time limit does not count the wait for other calls."""
+        if self._lock.statistics().tasks_waiting >= _MAX_WAITING:
+            raise Busy("too many texts wait for the tokenizer")
+        async with self._lock:
+            with trio.CancelScope(shield=True):
+                answer = await self._answer(request, limit_s)
+        return _expect(answer, shape)
+
+    async def aclose(self) -> None:
+        """Stop the child; idempotent."""
+        self._closed = True
+        if self._child is not None:
+            await self._child.aclose()
+
+    async def _answer(self, request: bytes, limit_s: float) -> wire.TextAnswer:
+        """Calls are idempotent, so a second child gets the request if the first one may have failed for another reason: it was
+        frozen before it began, or somebody killed it."""
+        for last in (False, True):
+            child, began = await self._running(), False
+            try:
+                _expect(await self._exchange(child, request, limit_s), wire.Began)
+                began = True
+                return await self._exchange(child, b"", limit_s)
+            except _Lost as lost:
+                if began and lost.slow:
+                    raise Overtaxed(f"more than {limit_s:.1f} s") from None
+                if last and began and not self._closed:
+                    raise Overtaxed(f"too much memory ({lost})") from None
+                if last:
+                    raise EngineFailed(f"the text worker died: {lost}") from None
+        raise AssertionError("unreachable")
+
+    async def _running(self) -> Child:
+        if self._closed:
+            raise EngineFailed("the text worker has been stopped")
+        if self._child is None or self._child.gone.is_set():
+            self._buffer.clear()
+            try:
+                self._child = await Child.start(
+                    self._nursery, self._module, self._arguments, environment=_ENVIRONMENT, log=self._log
+                )
+                hello = await self._exchange(self._child, b"", _START_S)
+            except (OSError, _Lost) as error:  # out of descriptors or memory; the next call retries
+                raise EngineFailed(f"the text worker did not start: {error}") from error
+            if isinstance(hello, wire.TextError):
+                await self._child.aclose()
+                raise ModelRefused(hello.message)
+        return self._child
+
+    async def _exchange(self, child: Child, data: bytes, limit_s: float) -> wire.TextAnswer:
+        """Send ``data``, if any, and receive one message. Raises _Lost, and the child is gone then."""
+        try:
+            with trio.fail_after(limit_s):
+                if data:
+                    await child.stream.send_all(data)
+                size = wire.length(await self._receive(child, wire.LENGTH.size))
+                return unpack_untrusted(await self._receive(child, size), wire.TextAnswer)
+        except trio.TooSlowError:
+            await child.aclose(0)
+            raise _Lost(f"no answer in {limit_s:.0f} s", slow=True) from None
+        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, EOFError, ValueError, BadFrame) as error:
+            await child.aclose()
+            raise _Lost(child.reason or str(error), slow=False) from None
+
+    async def _receive(self, child: Child, size: int) -> bytes:
+        while len(self._buffer) < size:
+            data = await child.stream.receive_some(256 << 10)
+            if not data:
+                raise EOFError
+            self._buffer += data
+        taken = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return taken
+
+
+def _expect(answer: wire.TextAnswer, shape: type[_T]) -> _T:
+    """Return ``answer`` if it has that shape; otherwise raise the child's error."""
+    if isinstance(answer, shape):
+        return answer
+    if not isinstance(answer, wire.TextError):
+        raise EngineFailed(f"the text worker answered with {type(answer).__name__}")
+    for error in (CallerError, ContextLengthExceeded, GrammarFailed):
+        if answer.code == error.code:
+            raise error(answer.message, param=answer.param)
+    raise EngineFailed(answer.message)

@@ -1,0 +1,71 @@
+"""The bytes of every token, so that the daemon turns an answer's ids into text by itself. Pure.
+
+The text worker makes the table once (`worker/encoder.py`). It takes about 12 bytes a token.
+"""
+
+from __future__ import annotations
+
+import itertools
+from array import array
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+SILENT: Final = 1
+"""A control token, which adds no text."""
+MARKUP_ONLY: Final = 2
+"""A control token of tool calls or reasoning, which adds its text only where markup is wanted."""
+FALLBACK: Final = 4
+"""A single byte of SentencePiece's byte fallback. If a run of them is not UTF-8, each of them becomes U+FFFD."""
+
+
+class PackedTokens(Struct, frozen=True):
+    """All tokens' bytes, joined. For each token: where it ends in them (native 32 bits), its flag (one byte), and how many
+    leading spaces it loses at the start of a text (one byte)."""
+
+    data: bytes = b""
+    ends: bytes = b""
+    flags: bytes = b""
+    stripped: bytes = b""
+
+
+def pack_tokens(tokens: Iterable[tuple[bytes, int, int]]) -> PackedTokens:
+    """Pack each token's bytes, flag and stripped spaces."""
+    data, ends, flags, stripped = bytearray(), array("I"), bytearray(), bytearray()
+    for piece, flag, spaces in tokens:
+        data += piece
+        ends.append(len(data))
+        flags.append(flag)
+        stripped.append(min(spaces, 255))
+    return PackedTokens(bytes(data), ends.tobytes(), bytes(flags), bytes(stripped))
+
+
+class PieceTable:
+    """Decodes ids as the model's tokenizer does. Ids that it does not know have no text."""
+
+    def __init__(self, packed: PackedTokens) -> None:
+        self._data, self._flags, self._stripped = packed.data, packed.flags, packed.stripped
+        self._starts = array("I", bytes(4) + packed.ends)
+
+    def piece(self, token: int) -> bytes:
+        """The bytes that a token adds to a text with markup."""
+        return self._bytes(token) if 0 <= token < len(self._flags) and self._flags[token] != SILENT else b""
+
+    def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
+        """`Text.decode`."""
+        flags, hidden = self._flags, SILENT if markup else SILENT | MARKUP_ONLY
+        shown = [token for token in ids if 0 <= token < len(flags) and not flags[token] & hidden]
+        runs = itertools.groupby(shown, lambda token: flags[token] == FALLBACK)
+        text = "".join(_text(b"".join(map(self._bytes, run)), fallback=fallback) for fallback, run in runs)
+        return text.removeprefix(" " * self._stripped[shown[0]]) if shown else ""
+
+    def _bytes(self, token: int) -> bytes:
+        return self._data[self._starts[token] : self._starts[token + 1]]
+
+
+def _text(data: bytes, *, fallback: bool) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return "\ufffd" * len(data) if fallback else data.decode(errors="replace")

@@ -1,0 +1,27 @@
+"""The process that compiles grammars: ``python -m meshd.inference.text.worker.compiler FD``. It needs no model."""
+
+from __future__ import annotations
+
+import sys
+from typing import Final
+
+from meshd.inference.masks import byte_table, compile_grammar
+from meshd.inference.text import messages
+from meshd.inference.text.worker.serve import Answerer, serve
+
+_MEMORY_BYTES: Final = 256 << 20
+
+
+def _load() -> Answerer:
+    byte_table()
+    return _answer
+
+
+def _answer(request: messages.TextRequest) -> messages.TextAnswer:
+    if not isinstance(request, messages.CompileGrammar):
+        raise TypeError(f"{type(request).__name__} is no grammar")
+    return messages.RawBytes(compile_grammar(request.grammar))
+
+
+if __name__ == "__main__":
+    sys.exit(serve(sys.argv[1], _load, memory_bytes=_MEMORY_BYTES, temporary=True))

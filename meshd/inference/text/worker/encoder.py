@@ -1,0 +1,314 @@
+"""A model's tokenizer: text to ids and back, with begin and end tokens from its configs. It knows no chat template, so an engine
+may load it for its masks.
+
+**Message text never becomes a control token.** Where a message spells one, such as ``<|im_end|>``, a token of our own, random for
+each process, is put inside it before the template sees it. The tokenizer finds added tokens before anything else, so it splits at
+ours, reads the two halves as ordinary text, and ours is taken out of the ids. For text without control tokens the ids are exactly
+those of ``apply_chat_template(tokenize=True)``.
+
+The library needs about 250 bytes for each character, so a long text is encoded piece by piece, cut where a token ends anyway.
+
+Errors: CallerError (text), ModelRefused (files that cannot be used).
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import secrets
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from tokenizers import AddedToken, decoders
+from tokenizers import Tokenizer as Fast
+
+from meshd.errors import CallerError, ModelRefused
+from meshd.inference.masks import MaskVocabulary
+from meshd.inference.text.detokenize import REPLACEMENT
+from meshd.inference.text.piece_table import FALLBACK, MARKUP_ONLY, SILENT, PackedTokens, PieceTable, pack_tokens
+from meshd.inference.text.text import no_infill, too_long
+from meshd.inference.text.tool_formats import MARKUP, THINK_TAGS
+from meshd.models.gguf.tokenizer import LIBRARY_KEY, is_of_gguf
+from meshd.models.special_tokens import INFILL_ENDS, INFILL_LAYOUTS, control_tokens, end_texts
+from meshd.models.tokenizer_json import TOKENIZER_FILE, tokenizer_json
+
+MAX_UNBROKEN_CHARS: Final = 512 << 10
+_PIECE_CHARS: Final = 64 << 10
+_AROUND_CHARS: Final = 128  # on each side of a cut, to see that a token ends there
+_WORD_END: Final = re.compile(r"\w\b")
+_CUTS_TRIED: Final = 64
+_NAMED: Final = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+_CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)  # what chat markup looks like, even if not declared special
+_MAX_JSON_BYTES: Final = 256 << 20
+_BYTE_TOKEN: Final = re.compile(r"<0x([0-9A-F]{2})>")
+# Byte-level BPE spells printable bytes as themselves, and the others as the characters from U+0100 on.
+_UNPRINTABLE: Final = (*range(33), *range(127, 161), 173)
+_BYTE_LEVEL: Final = {256 + at: byte for at, byte in enumerate(_UNPRINTABLE)} | dict.fromkeys(_UNPRINTABLE, 0xFFFD)
+
+
+class Encoder:
+    """Tokenizer and end tokens of the model in ``folder``."""
+
+    def __init__(self, folder: Path) -> None:
+        config = read_config(folder / "tokenizer_config.json")
+        # older folders name the special tokens in a file of their own
+        self._special = _named(read_config(folder / "special_tokens_map.json")) | _named(config)
+        self._splitter = f"\ue000{secrets.randbelow(10**18):018d}\ue001"
+        self._of_library, self._of_gguf = LIBRARY_KEY in config, is_of_gguf(config)
+        if self._of_library:
+            self._fast = _of_library(config[LIBRARY_KEY], self._splitter)
+        else:
+            self._fast = _load(folder)
+            _declare(self._fast, config, [*self._special.values(), self._splitter])
+        if self._of_gguf:
+            self._correct_as_llama_cpp()
+        self._added: Mapping[int, Any] = self._fast.get_added_tokens_decoder()
+        self._added_ids = {token.content: i for i, token in self._added.items()}
+        self._add_bos: bool | None = config.get("add_bos_token")
+        self._bos = self._id(self._special.get("bos_token"))
+        self._splitter_id = self._id(self._splitter)
+        self._infill = next((row for row in INFILL_LAYOUTS if self._added_ids.keys() >= set(row.markers)), None)
+        self.eos_ids = self._declared_end_ids(folder)
+        self._control = self._control_pattern()
+
+    def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
+        """`Text.encode`."""
+        before, after = self._around
+        ids = [*before, *self._ids(text if special else self._masked(text), limit), *after]
+        if self._bos is None or self._add_bos is None:
+            return ids
+        first = next((at for at, token in enumerate(ids) if token != self._bos), len(ids))
+        return [self._bos] * self._add_bos + ids[first:]
+
+    def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
+        """`Text.infill`."""
+        if self._infill is None:
+            raise no_infill()
+        texts = (suffix, prefix, "") if self._infill.suffix_first else (prefix, suffix, "")
+        ids = self._begin_ids.copy()
+        for marker, text in zip(self._infill.markers, texts, strict=False):
+            ids += [self._added_ids[marker], *self._ids(self._masked(text), limit)]
+        return ids
+
+    def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
+        """`Text.decode`."""
+        return self._tokens.decode(ids, markup=markup)
+
+    def piece(self, token: int) -> bytes:
+        """`Text.piece`."""
+        return self._tokens.piece(token)
+
+    def table(self, vocab_size: int) -> MaskVocabulary:
+        """The vocabulary for masks over ``vocab_size`` logits."""
+        return MaskVocabulary([self.piece(token) for token in range(vocab_size)], self._ids)
+
+    # --- ids to text --------------------------------------------------------------------------------------------------
+
+    def packed_tokens(self) -> PackedTokens:
+        """All tokens, for a `PieceTable`."""
+        # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
+        flags = {
+            i: MARKUP_ONLY if token.content in MARKUP else SILENT
+            for i, token in self._added.items()
+            if token.special and token.content not in THINK_TAGS[0]
+        }
+        count = max(self._fast.get_vocab_size(), max(self._added, default=-1) + 1)
+        if self._of_library:
+            read = ((self._fast.piece(token), 0, 0) for token in range(count))
+        elif isinstance(self._fast.decoder, decoders.ByteLevel):  # the same as below, in a fifth of the time
+            read = ((_byte_level(self._fast.id_to_token(token) or ""), 0, 0) for token in range(count))
+        else:
+            read = (self._decoded(token, self._fast.id_to_token(token) or "") for token in range(count))
+        return pack_tokens((piece, flags.get(i, flag), spaces) for i, (piece, flag, spaces) in enumerate(read))
+
+    def _decoded(self, token: int, spelled: str) -> tuple[bytes, int, int]:
+        """A token's bytes, flag and stripped spaces, from what the library makes of it behind a word and alone."""
+        anchor, anchor_text = self._anchor
+        text = self._fast.decode([*anchor, token], skip_special_tokens=False).removeprefix(anchor_text)
+        stripped = len(text) - len(self._fast.decode([token], skip_special_tokens=False)) if text[:1] == " " else 0
+        if (byte := _BYTE_TOKEN.fullmatch(spelled)) and text != spelled:
+            return bytes.fromhex(byte[1]), FALLBACK, stripped
+        incomplete = REPLACEMENT in text and REPLACEMENT not in spelled
+        return _byte_level(spelled) if incomplete else text.encode(), 0, max(stripped, 0)
+
+    @functools.cached_property
+    def _anchor(self) -> tuple[list[int], str]:
+        ids = self._ids("a")[-1:]
+        return ids, self._fast.decode(ids, skip_special_tokens=False)
+
+    @functools.cached_property
+    def _tokens(self) -> PieceTable:
+        return PieceTable(self.packed_tokens())
+
+    # --- text to ids --------------------------------------------------------------------------------------------------
+
+    def _ids(self, text: str, limit: int | None = None, param: str = "prompt") -> list[int]:
+        """The ids of a text in which control tokens count, without a begin token."""
+        ids: list[int] = []
+        for start, end in self._pieces(text, param):
+            before = text[max(0, start - _AROUND_CHARS) : start]  # a tokenizer may treat a text's start differently
+            found = self._plain(before + text[start:end])[len(self._plain(before)) :]
+            ids += [i for i in found if i != self._splitter_id]
+            if limit is not None and len(ids) > 2 * limit and end < len(text):
+                raise too_long(len(ids), limit, param)
+        return ids
+
+    def _pieces(self, text: str, param: str) -> Iterator[tuple[int, int]]:
+        start = 0
+        while start < len(text):
+            end = self._cut(text, start) or len(text)
+            if end - start > MAX_UNBROKEN_CHARS:
+                raise CallerError(f"{param} has more than {MAX_UNBROKEN_CHARS} characters in one word", param=param)
+            yield start, end
+            start = end
+
+    def _cut(self, text: str, start: int) -> int | None:
+        """The end of a word that is also the end of a token, about one piece behind ``start``."""
+        at = start + _PIECE_CHARS
+        for _ in range(_CUTS_TRIED):
+            found = _WORD_END.search(text, at, start + MAX_UNBROKEN_CHARS + 1)
+            if found is None:
+                return None
+            at = found.end()
+            before = self._plain(text[at - _AROUND_CHARS : at])
+            if self._plain(text[at - _AROUND_CHARS : at + _AROUND_CHARS])[: len(before)] == before:
+                return at
+        return None
+
+    def _plain(self, text: str) -> list[int]:
+        ids: list[int] = self._fast.encode(text, add_special_tokens=False).ids if text else []
+        return ids
+
+    @functools.cached_property
+    def _around(self) -> tuple[list[int], list[int]]:
+        """The ids that the tokenizer puts before and after a raw text."""
+        word, whole = self._plain("a"), self._fast.encode("a", add_special_tokens=True).ids
+        at = next(at for at in range(len(whole), -1, -1) if whole[at : at + len(word)] == word)
+        return whole[:at], whole[at + len(word) :]
+
+    @functools.cached_property
+    def _begin_ids(self) -> list[int]:
+        if self._bos is None or self._add_bos is None:
+            return self._around[0]
+        return [self._bos] * self._add_bos
+
+    def _masked(self, text: str) -> str:
+        return self._control.sub(lambda found: found[0][:1] + self._splitter + found[0][1:], text)
+
+    def _control_pattern(self) -> re.Pattern[str]:
+        control = {
+            token.content
+            for i, token in self._added.items()
+            if token.special or i in self.eos_ids or _CONTROL_SHAPE.fullmatch(token.content)
+        }
+        # Longest first, because one token may be a prefix of another.
+        return re.compile("|".join(re.escape(text) for text in sorted(control, key=len, reverse=True)) or r"(?!)")
+
+    def _id(self, token: str | None) -> int | None:
+        return None if token is None else self._fast.token_to_id(token)
+
+    def _has(self, token: str) -> bool:
+        return self._id(token) is not None
+
+    def _correct_as_llama_cpp(self) -> None:
+        """Make control tokens of those that llama.cpp knows by their text, whatever type the file gives them."""
+        added = {token.content: token for token in self._fast.get_added_tokens_decoder().values()}
+        strips = any(token.rstrip for token in added.values())  # Phi-3
+        self._fast.add_special_tokens(
+            [
+                AddedToken(text, special=True, normalized=False, rstrip=strips and text != "<|endoftext|>")
+                for text in control_tokens(self._has)
+                if text not in added or not added[text].special
+            ]
+        )
+        for name, text, default_id in (("bos_token", "<s>", 1), ("eos_token", "</s>", 2)):  # SentencePiece's defaults
+            if self._id(text) == default_id:
+                self._special.setdefault(name, text)
+
+    def _declared_end_ids(self, folder: Path) -> frozenset[int]:
+        """Return the EOS ids of the configs and the tokenizer. Any one may be wrong or missing, and generation would not stop."""
+        texts = [*(end_texts(self._has) if self._of_gguf else ()), *(INFILL_ENDS if self._infill else ())]
+        known = [self._id(self._special.get("eos_token")), *map(self._added_ids.get, texts)]
+        return frozenset(token for token in (*config_end_ids(folder), *known) if token is not None)
+
+
+def config_end_ids(folder: Path) -> list[int]:
+    """Return the configs' EOS ids."""
+    config = read_config(folder / "config.json")
+    return [
+        *_ids_of(config.get("eos_token_id")),
+        *_ids_of(_mapping(config.get("text_config")).get("eos_token_id")),
+        *_ids_of(read_config(folder / "generation_config.json").get("eos_token_id")),
+    ]
+
+
+def _byte_level(spelled: str) -> bytes:
+    try:
+        return spelled.translate(_BYTE_LEVEL).encode("latin-1")
+    except UnicodeEncodeError:  # an added token, which is spelled as it is
+        return spelled.encode()
+
+
+def _load(folder: Path) -> Any:
+    text = tokenizer_json(folder)
+    try:
+        fast = Fast.from_str(text)
+    except Exception as error:  # the library raises bare Exception for anything it cannot read
+        raise ModelRefused(f"{TOKENIZER_FILE} cannot be used: {error}") from error
+    # Settings saved from training would truncate or pad prompts.
+    fast.no_truncation()
+    fast.no_padding()
+    return fast
+
+
+def _of_library(keys: Mapping[str, Any], splitter: str) -> Any:
+    from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # of an extra
+
+    return LibraryTokenizer(keys, splitter)
+
+
+def _declare(fast: Any, config: Mapping[str, Any], named: Iterable[str]) -> None:
+    """Add the tokens that only the config declares, as the Hub's own loader does."""
+    present = {token.content for token in fast.get_added_tokens_decoder().values()}
+    declared = sorted(_mapping(config.get("added_tokens_decoder")).items(), key=lambda item: int(item[0]))
+    for _, entry in declared:
+        if entry["content"] not in present:
+            fast.add_tokens([AddedToken(**{k: v for k, v in entry.items() if not k.startswith("__")})])
+            present.add(entry["content"])
+    for token in named:
+        if token not in present:
+            fast.add_special_tokens([AddedToken(token, special=True, normalized=False)])
+            present.add(token)
+
+
+def _named(config: Mapping[str, Any]) -> dict[str, str]:
+    named = {}
+    for name in _NAMED:
+        value = config.get(name)
+        text = value.get("content") if isinstance(value, Mapping) else value
+        if isinstance(text, str):
+            named[name] = text
+    return named
+
+
+def read_config(path: Path) -> dict[str, Any]:
+    """A JSON object; an absent file is an empty one."""
+    try:
+        if path.stat().st_size > _MAX_JSON_BYTES:
+            raise ModelRefused(f"{path.name} is above {_MAX_JSON_BYTES >> 20} MB")
+        return dict(json.loads(path.read_text("utf-8")))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError) as error:
+        raise ModelRefused(f"{path.name} cannot be read: {error}") from error
+
+
+def _mapping(value: object) -> Mapping[str, Any]:
+    return value if isinstance(value, Mapping) else {}
+
+
+def _ids_of(value: object) -> list[int]:
+    values = value if isinstance(value, list) else [value]
+    return [i for i in values if type(i) is int]

@@ -1,0 +1,96 @@
+"""Runs a template in jinja2's sandbox, with the conventions of the Hub.
+
+Templates see ``raise_exception``, ``strftime_now``, ``tojson`` and loop controls. Some change lists (Kimi's), so each run gets a
+copy of its variables. The daemon enforces the time limit, because an untrusted template cannot be stopped from inside.
+Errors: CallerError with the template's message.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from typing import Any, Final, NoReturn
+
+import jinja2
+from jinja2 import meta, nodes
+from jinja2.ext import Extension, LoopControlExtension
+from jinja2.parser import Parser
+from jinja2.sandbox import SandboxedEnvironment
+
+from meshd.errors import CallerError
+
+MAX_CHARS: Final = 16 << 20
+
+
+class _Generation(Extension):
+    """``{% generation %}`` marks the assistant's text for training; here its body is just rendered."""
+
+    tags = {"generation"}  # noqa: RUF012  # jinja2 declares it so
+
+    def parse(self, parser: Parser) -> list[nodes.Node]:
+        next(parser.stream)
+        return parser.parse_statements(("name:endgeneration",), drop_needle=True)
+
+
+class _Sandbox(SandboxedEnvironment):
+    # jinja2 computes other operators while it compiles, even in a branch that is never taken: ``'a' * 10**10``.
+    intercepted_binops = frozenset({"*", "**"})
+
+
+class Jinja:
+    """A compiled template. ``variables`` are the names that it reads."""
+
+    def __init__(self, source: str) -> None:
+        environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[LoopControlExtension, _Generation])
+        environment.filters["tojson"] = _to_json
+        environment.globals["raise_exception"] = _raise
+        environment.globals["strftime_now"] = strftime_now
+        try:
+            self._template = environment.from_string(source)
+            self.variables = frozenset(meta.find_undeclared_variables(environment.parse(source)))
+        except (jinja2.TemplateError, SyntaxError, RecursionError) as error:
+            raise CallerError(f"the model's chat template is damaged: {error}", param="messages") from error
+
+    def render(self, variables: Mapping[str, Any]) -> str:
+        parts: list[str] = []
+        size = 0
+        try:
+            for part in self._template.generate(_copy(dict(variables))):
+                parts.append(part)
+                size += len(part)
+                if size > MAX_CHARS:
+                    raise CallerError(f"the chat template makes more than {MAX_CHARS} characters", param="messages")
+        except CallerError:
+            raise
+        except Exception as error:  # an untrusted template can raise anything
+            told = str(error) or type(error).__name__
+            raise CallerError(f"the chat template refuses these messages: {told}", param="messages") from error
+        return "".join(parts)
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _copy(item) for key, item in value.items()}
+    return [_copy(item) for item in value] if isinstance(value, list) else value
+
+
+def _to_json(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    """The Hub's ``tojson`` filter, with its argument order. jinja2's would escape HTML."""
+    value = list(value) if isinstance(value, Iterator) else value  # what ``map`` returns
+    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+
+
+def _raise(message: object) -> NoReturn:
+    raise jinja2.TemplateError(str(message))
+
+
+def strftime_now(layout: str) -> str:
+    """The local time in that layout."""
+    return datetime.now().astimezone().strftime(layout)

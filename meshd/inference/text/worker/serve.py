@@ -1,0 +1,82 @@
+"""The loop of a text process: it reads requests from its socket, answers each, and ends when the socket does.
+
+It limits its own memory, because templates, grammars and texts are untrusted. The daemon enforces the time limit by killing it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Final
+
+from meshd import system
+from meshd.errors import CallerError, EngineFailed, MeshdError
+from meshd.inference.text import messages
+from meshd.links.codec import unpack_untrusted
+
+IDLE_S: Final = 60.0
+_LOADING_BYTES: Final = 4 << 30
+
+Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
+
+
+def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, temporary: bool) -> int:
+    """Call ``load``, and answer with what it returns, in ``memory_bytes`` more. A ``temporary`` process ends when it is idle."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    system.limit_memory(_LOADING_BYTES)
+    sock = system.worker_socket(descriptor)
+    reading = threading.Lock()
+    threading.Thread(target=_end_with, args=(sock, reading), daemon=True).start()
+    try:
+        answerer = load()
+    except MeshdError as error:
+        sock.sendall(messages.pack(_refusal(error)))
+        return 1
+    system.limit_memory(memory_bytes)
+    sock.settimeout(IDLE_S if temporary else None)
+    stream, began = sock.makefile("rb"), messages.pack(messages.Began())
+    with contextlib.suppress(OSError):
+        sock.sendall(began)
+        while True:
+            with reading:
+                if len(prefix := stream.read(messages.LENGTH.size)) < messages.LENGTH.size:
+                    break
+                body = stream.read(messages.length(prefix))
+            sock.sendall(began)
+            try:
+                answer = messages.pack(answerer(unpack_untrusted(body, messages.TextRequest)))
+            except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
+                answer = messages.pack(_refusal(error))
+            sock.sendall(answer)
+    return 0
+
+
+def _refusal(error: Exception) -> messages.TextError:
+    if isinstance(error, MeshdError):
+        return messages.TextError(error.code, error.message, error.param)
+    if isinstance(error, MemoryError | RecursionError):
+        return messages.TextError(CallerError.code, "the request is too large or too deeply nested for the tokenizer")
+    return messages.TextError(EngineFailed.code, f"{type(error).__name__}: {error}")
+
+
+def _end_with(sock: socket.socket, reading: threading.Lock) -> None:
+    """Exit when the daemon is gone, even while a template hangs."""
+    if sys.platform == "linux":
+        poll = select.poll()
+        poll.register(sock, 0)  # empty mask: only a hang-up is reported
+        poll.poll()
+    else:
+        with contextlib.suppress(OSError):
+            while True:
+                time.sleep(1)
+                with reading:  # Winsock leaves concurrent receives undefined
+                    if select.select([sock], [], [], 0)[0] and not sock.recv(1, socket.MSG_PEEK):
+                        break
+    os._exit(0)

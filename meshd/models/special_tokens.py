@@ -1,0 +1,70 @@
+"""Tokens that are known by their text: those that end an answer, and the markers of fill-in-the-middle. Pure.
+
+Makers test their GGUF files with llama.cpp, which corrects the type of these tokens when it loads a vocabulary. So the same
+corrections are made here when a model is loaded, and never in the stored files, whose hashes are the model's digest.
+
+Source: llama.cpp ``src/llama-vocab.cpp``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+
+class InfillLayout(NamedTuple):
+    """The markers before the first text, before the second text, and before the answer if there is one."""
+
+    markers: tuple[str, ...]
+    suffix_first: bool = False
+
+
+_PREFIX_FIRST: Final = (
+    ("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Qwen, CodeGemma, Granite 4
+    ("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # StarCoder, Granite
+    ("<fim-prefix>", "<fim-suffix>", "<fim-middle>"),  # SantaCoder
+    ("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>"),  # noqa: RUF001  # DeepSeek spells them so
+    ("▁<PRE>", "▁<SUF>", "▁<MID>"),  # Code Llama
+    ("<PRE>", "<SUF>", "<MID>"),
+    ("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>"),  # GLM 4.5
+    ("<|prefix|>", "<|suffix|>", "<|middle|>"),  # Falcon-H1
+    ("<|plamo:fim_prefix|>", "<|plamo:fim_suffix|>", "<|plamo:fim_middle|>"),
+)
+INFILL_LAYOUTS: Final = (
+    *map(InfillLayout, _PREFIX_FIRST),
+    InfillLayout(("[SUFFIX]", "[PREFIX]"), suffix_first=True),  # Codestral
+    InfillLayout(("<[fim-suffix]>", "<[fim-prefix]>", "<[fim-middle]>"), suffix_first=True),  # Seed-Coder
+)
+
+_NEXT_FILE: Final = (
+    *("<|fim_pad|>", "<fim-pad>", "<fim_pad>", "<PAD>", "[PAD]"),
+    *("<|fim_repo|>", "<|repo_name|>", "<fim-repo>", "<REPO>", "<reponame>"),
+    *("<|file_sep|>", "<|plamo:file_separator|>"),
+)
+INFILL_ENDS: Final = (*_NEXT_FILE, "<|endoftext|>", "<file_sep>", "<|file_separator|>", "▁<EOT>", "<EOT>")
+"""Tokens with which a model ends the middle."""
+
+_ENDS: Final = (
+    *("<|eot_id|>", "<|eom_id|>", "<|eot|>", "<|im_end|>", "<|ifm|im_end|>", "<|end|>", "<end_of_turn>", "<turn|>"),
+    *("<|return|>", "<|call|>", "<|flush|>", "<|calls|>", "<|tool_response>", "<end_of_utterance>"),
+    *("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<EOT>", "_<EOT>", "[EOT]", "[EOS]", "[e~["),
+    "<｜end▁of▁sentence｜>",  # noqa: RUF001  # as above
+    *_NEXT_FILE,
+)
+_HARMONY: Final = ("<|channel|>", "<|message|>", "<|start|>", "<|constrain|>", "<|end|>")
+
+
+def end_texts(has: Callable[[str], bool]) -> list[str]:
+    """The tokens at which llama.cpp ends an answer. ``has`` says whether the vocabulary has a token."""
+    ends = list(filter(has, _ENDS))
+    if has("<|end|>") and (has("<|return|>") or has("<|flush|>")) and (has("<|call|>") or has("<|calls|>")):
+        ends.remove("<|end|>")  # GPT-OSS ends its reasoning with this one, and goes on
+    if has("</s>") and (has("<|tool_response>") or has("<|plamo:eos|>") or has('<rfl:parameter name="')):
+        ends.remove("</s>")  # it is HTML there
+    return ends
+
+
+def control_tokens(has: Callable[[str], bool]) -> list[str]:
+    """The tokens that llama.cpp finds in a text as a whole, whatever their type."""
+    markers = (marker for row in _PREFIX_FIRST for marker in row)
+    return list(dict.fromkeys([*end_texts(has), *filter(has, (*markers, *_HARMONY))]))
