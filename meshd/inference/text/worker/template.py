@@ -104,7 +104,7 @@ class ChatTemplate:
         """The format of its calls; None if that is unknown, or if the template drops tools or their results."""
         talk = [*_talk("u"), _LETTERS["c"], {**_LETTERS["t"], "content": f"{_WORD}2"}]
         text = self._tried(talk, {"tools": [_TOOL]})
-        return format_of(text, _WORD) if f"{_WORD}1" in text and f"{_WORD}2" in text else None
+        return format_of(text, _WORD)
 
     def turn_end(self) -> str:
         """What the template writes after the assistant's text."""
