@@ -103,9 +103,14 @@ def _is_foreign(headers: Mapping[str, str]) -> bool:
     return "origin" in headers and (scheme not in ("http", "https") or not host or rest != host)
 
 
+def _is_own_page(headers: Mapping[str, str]) -> bool:
+    """The page's scripts are loaded without its header. Browsers vouch for them over HTTPS and on localhost."""
+    return _OWN_PAGE in headers or headers.get("sec-fetch-site") == "same-origin"
+
+
 def _is_proxied(headers: Mapping[str, str]) -> bool:
     """True if a proxy has added a header, or has replaced the Host of our own page."""
-    return any(name.startswith(_PROXY_SIGNS) for name in headers) or (_OWN_PAGE in headers and _is_foreign(headers))
+    return any(name.startswith(_PROXY_SIGNS) for name in headers) or (_is_own_page(headers) and _is_foreign(headers))
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -278,7 +283,7 @@ class Guards:
         harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
         if not (keyed or harmless):
             check_host(request, authority, self.names)
-        own_page = _OWN_PAGE in request.headers and (keyed or harmless)
+        own_page = _is_own_page(request.headers) and (keyed or harmless)
         # Without the key, "*" would give every site the trust that callers on this device have.
         check_origin(request, allowed=own_page or self._names_origin(request) or (keyed and "*" in self.origins))
 

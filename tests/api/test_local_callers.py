@@ -103,7 +103,8 @@ def test_the_dashboard_asks_for_a_key_where_a_proxy_replaces_the_host():
     page = {"Origin": "http://llm.example", "X-Mesh-Page": "1"}
     with client(Rig(FakeChain((65,))), guards=GUARDS) as http:
         answers = [http.post("/chain", json={"prompt": "hi"}, headers=page | key) for key in ({}, KEYED)]
-    assert [answer.status_code for answer in answers] == [401, 200]
+        answers.append(http.get("/", headers={"Origin": page["Origin"], "Sec-Fetch-Site": "same-origin"}))
+    assert [answer.status_code for answer in answers] == [401, 200, 200]
 
 
 # --- real proxies -----------------------------------------------------------------------------------------------------
