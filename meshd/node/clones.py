@@ -16,7 +16,7 @@ from meshd.eventlog import EventLog
 from meshd.identity.node_key import Identity
 from meshd.vocabulary import Endpoint, NodeId
 
-TOGETHER_S: Final = 5.0
+TOGETHER_S: Final = 0.5  # longer than a hello travels, and shorter than a node needs before it serves
 SHOWN_S: Final = 300.0
 
 
@@ -25,7 +25,9 @@ def keeps_identity_untrusted(hello: Mapping[str, Any], identity: Identity, age_s
 
     1. A version that sends no uptime never yields.
     2. If both started together, the boot ids decide, since each would consider itself older.
-    3. Otherwise the older one keeps it.
+    3. Otherwise the older one keeps it, since the room may be using it already.
+
+    A late hello makes its sender look younger. So both may keep the identity until their next meeting, but never both yield.
     """
     theirs, boot = hello.get("age_s"), hello.get("boot")
     if not isinstance(theirs, int | float) or not isinstance(boot, bytes):

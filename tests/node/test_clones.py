@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
@@ -15,12 +17,21 @@ from meshd.vocabulary import Advert, Endpoint, NodeId
 KEY = NodeKey.generate()
 
 
-@pytest.mark.parametrize(("ages", "boots"), [((100.0, 3.0), (b"a", b"b")), ((3.0, 3.2), (b"b", b"a"))])
+@pytest.mark.parametrize(
+    ("ages", "boots"), [((100.0, 3.0), (b"a", b"b")), ((2.5, 1.0), (b"a", b"b")), ((3.0, 3.2), (b"b", b"a"))]
+)
 def test_both_devices_judge_alike(ages: tuple[float, float], boots: tuple[bytes, bytes]) -> None:
     """The first one is the elder, or has the higher boot id where both started together."""
     first, second = (Identity(KEY, 1, boot) for boot in boots)
     assert keeps_identity_untrusted({"age_s": ages[0], "boot": boots[0]}, second, ages[1])
     assert not keeps_identity_untrusted({"age_s": ages[1], "boot": boots[1]}, first, ages[0])
+
+
+@given(*[st.floats(0, 10)] * 4)
+def test_however_late_their_hellos_come_never_both_give_way(one: float, two: float, there: float, back: float) -> None:
+    first_yields = keeps_identity_untrusted({"age_s": two, "boot": b"b"}, Identity(KEY, 1, b"a"), one + back)
+    second_yields = keeps_identity_untrusted({"age_s": one, "boot": b"a"}, Identity(KEY, 1, b"b"), two + there)
+    assert not (first_yields and second_yields)
 
 
 @pytest.mark.parametrize("hello", [{}, {"age_s": 1.0}, {"age_s": "old", "boot": b"a"}, {"boot": b"a"}])
