@@ -12,6 +12,7 @@ import sys
 from collections.abc import Sequence
 
 from meshd.cli.failure import of_key, of_ours, of_system, tell, with_its_flag
+from meshd.system.terminal import filter_terminals
 
 _TRACEBACK = "MESHD_TRACEBACK"
 
@@ -19,6 +20,7 @@ _TRACEBACK = "MESHD_TRACEBACK"
 def main(argv: Sequence[str] | None = None) -> None:
     """Entry point of the console script: runs a command and exits."""
     _make_outputs()
+    filter_terminals()
     sys.exit(run(sys.argv[1:] if argv is None else list(argv)))
 
 

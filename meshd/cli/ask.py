@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, text_of, typed
+from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.failure import tell
 from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
 from meshd.client.answer import Message
@@ -159,7 +159,7 @@ def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece,
         for piece in pieces:
             said = parser.push(piece.text, last=bool(piece.final))
             if said.reasoning:
-                typer.secho(said.reasoning, dim=True, nl=False, err=True)
+                styled(said.reasoning, dim=True, nl=False, err=True)
                 thinking = True
             if thinking and (said.content or piece.final):
                 typer.echo("\n", err=True)

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any, Final, TextIO
+from typing import IO, Annotated, Any, Final, TextIO, cast
 
 import typer
-from rich.console import Console
+from rich.console import Console, ConsoleOptions, RenderableType
 from rich.live import Live
 from rich.progress import (
     BarColumn,
@@ -28,6 +28,7 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 from rich.progress import Progress as Bars
+from rich.segment import Segment
 from rich.table import Column, Table
 
 from meshd import user_text
@@ -39,6 +40,7 @@ from meshd.errors import MeshdError, StateError, UsageError
 from meshd.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
+from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
 
 Url = Annotated[
@@ -91,10 +93,34 @@ Timeout = Annotated[
     float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
 ]
 
-# Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji.
-_PLAIN: Final[Mapping[str, Any]] = {"markup": False, "emoji": False, "highlight": False}
-console = Console(width=None if sys.stdout.isatty() else 160, **_PLAIN)
-notes = Console(stderr=True, width=None if sys.stderr.isatty() else 160, **_PLAIN)
+
+class _PlainConsole(Console):
+    """Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji, and pass escapes on."""
+
+    def __init__(self, *, stderr: bool) -> None:
+        width = None if (sys.stderr if stderr else sys.stdout).isatty() else 160
+        super().__init__(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
+
+    @property
+    def file(self) -> IO[str]:
+        return unfiltered(cast(TextIO, super().file))
+
+    @file.setter
+    def file(self, new_file: IO[str]) -> None:
+        self._file = new_file
+
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        for segment in super().render(renderable, options):
+            yield segment if segment.control else segment._replace(text=printable(segment.text))
+
+
+console, notes = _PlainConsole(stderr=False), _PlainConsole(stderr=True)
+
+
+def styled(text: str, *, err: bool = False, **style: Any) -> None:
+    """Print like `typer.secho`, whose own escape sequences the filter of a terminal would replace."""
+    stream = sys.stderr if err else sys.stdout
+    typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
 
 
 def state_dir(given: Path | None) -> Path:

@@ -21,7 +21,7 @@ from meshd.cli.chaos.experiment import Experiment, Workload, trace
 from meshd.cli.chaos.netlab import lacking
 from meshd.cli.chaos.schedule import FaultPlan
 from meshd.cli.chaos.show import Show, summary
-from meshd.cli.common import console, text_of
+from meshd.cli.common import console, styled, text_of
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.models import ensure
 from meshd.errors import LocalError
@@ -91,7 +91,7 @@ def _ended_by_signals() -> Iterator[None]:
 
 
 def _say(text: str) -> None:
-    typer.secho(f"== {text}", bold=True)
+    styled(f"== {text}", bold=True)
 
 
 def _start(room: LocalRoom, spec: ModelSpec, count: int) -> None:
@@ -158,7 +158,7 @@ def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
     if not victim:
         raise LocalError("the route has no stage to kill besides the entry; use more --nodes")
     room.kill(victim)
-    typer.secho(f"[killed {victim}]", fg="red", nl=False)
+    styled(f"[killed {victim}]", fg="red", nl=False)
     return victim
 
 
@@ -206,7 +206,7 @@ def _chaos(
         typer.echo(f"{outcome}: {trace(report, asked, struck)}", err=True)
     if faults or report.hanging:
         raise LocalError(f"{len(faults) + report.hanging} answers are neither right nor an honest 503 (seed {seed})")
-    typer.secho("every answer is the undisturbed one", fg="green")
+    styled("every answer is the undisturbed one", fg="green")
 
 
 def _chaos_in_a_box(model: str, store: Path | None, count: int, prompt: str, max_tokens: int, seconds: float) -> None:

@@ -18,7 +18,7 @@ import typer
 
 from meshd import user_text
 from meshd.cli import background
-from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, typed, urls_of
+from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of
 from meshd.cli.restart import restart, wait_for
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.client.over_httpx import why
@@ -105,7 +105,7 @@ def _show(made: Mapping[str, Any]) -> None:
     with suppress(UnicodeEncodeError):  # a terminal without block characters
         code.encode(sys.stdout.encoding or "utf-8")
         for row in code.splitlines():
-            typer.secho(row, fg=231, bg=16)  # white on black in every theme
+            styled(row, fg=231, bg=16)  # white on black in every theme
     if made["ask_only"]:
         typer.echo(f"\nScan the code, or open this link in a browser:\n\n{made['link']}\n")
         typer.echo(f"In a terminal: {made['line']}\n")

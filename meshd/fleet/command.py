@@ -26,6 +26,7 @@ from meshd.fleet.software import Wish
 from meshd.fleet.ssh import SshSession
 from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.work import Fleet, barred_note
+from meshd.system.terminal import filter_terminals
 
 _UNLOCKED: Final = ("status", "logs", "run", "key")
 _GIVE_KEYS: Final = ("equip", "upgrade", "rotate-key")
@@ -35,6 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit status. Errors are one line on stderr."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the terminal may be unable to encode a host name
+    filter_terminals()
     changes = False
     try:
         options = arguments.parse(sys.argv[1:] if argv is None else argv)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, TextIO
 
 from meshd.fleet.outcome import Outcome
+from meshd.system.terminal import printable, unfiltered
 
 REMIND_S: Final = 10.0
 
@@ -23,7 +24,7 @@ class ProgressTable:
         self, outcomes: list[Outcome], stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._outcomes, self._clock = outcomes, clock
-        self._stream = stream or sys.stderr
+        self._stream = unfiltered(stream or sys.stderr)
         self._live = self._stream.isatty()
         self._began = self._written = clock()
         self._here = ""
@@ -94,7 +95,7 @@ class ProgressTable:
     def _draw(self, rows: list[str]) -> None:
         width = shutil.get_terminal_size().columns - 1
         erase = f"\x1b[{self._drawn}F\x1b[J" if self._drawn else ""
-        self._write(erase + "".join(f"{row[:width]}\n" for row in rows))
+        self._write(erase + "".join(f"{printable(row)[:width]}\n" for row in rows))
         self._drawn = len(rows)
 
     def _line(self, text: str) -> None:

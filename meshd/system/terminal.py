@@ -1,0 +1,44 @@
+"""Keeps control characters from a terminal, where they could retitle the window, hide lines or write the clipboard.
+
+Models, peers and devices all get their text printed somewhere. So the standard streams are filtered as a whole, and the few
+writers of meshd's own escape sequences ask for the `unfiltered` stream. Pipes and files get every character.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final, TextIO, cast
+
+_CONTROLS: Final = {code: "?" for code in (*range(0x20), *range(0x7F, 0xA0)) if chr(code) not in "\t\n"} | {0x0D: ""}
+
+
+def printable(text: str) -> str:
+    """Return the text with ``?`` for each control character. Tabs and line ends stay."""
+    return text.translate(_CONTROLS)
+
+
+class _Filtered:
+    """A text stream whose writes are `printable`."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self.stream = stream
+
+    def write(self, text: str) -> int:
+        self.stream.write(printable(text))
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+def filter_terminals() -> None:
+    """Filter standard output and standard error, where they are terminals."""
+    for name in ("stdout", "stderr"):
+        if (stream := getattr(sys, name)) is not None and stream.isatty():
+            setattr(sys, name, _Filtered(unfiltered(stream)))
+
+
+def unfiltered(stream: TextIO) -> TextIO:
+    """Return the stream behind the filter. What others wrote must be made `printable` before it goes there."""
+    found = cast(object, stream)
+    return found.stream if isinstance(found, _Filtered) else stream
