@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -20,6 +21,11 @@ from meshd.vocabulary import SessionId
 
 MAX_MATCHERS: Final = 256
 _MAX_BRANCHES: Final = 20_000  # an optional property takes four
+# An engine builds a grammar's matcher between the tokens of other answers. Schemas take 1 to 7 µs for each byte.
+_BUILD_S: Final = 0.15
+_BUILD_S_PER_BYTE: Final = 1e-5
+_MOST_BUILD_S: Final = 1.0
+_KEPT_GRAMMARS: Final = 4
 _CONTROL: Final = b"\xff"  # llguidance's prefix for tokens that match no text
 # Small models fill free whitespace until the context ends.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
@@ -98,10 +104,13 @@ def _checked(grammars: list[dict[str, Any]]) -> bytes:
     text = json.dumps({"grammars": grammars}, separators=(",", ":"))
     if len(text) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"its grammar has more than {MAX_GRAMMAR_BYTES} bytes")
-    matcher = byte_table().matcher(text)
+    vocabulary, began = byte_table(), time.thread_time()
+    matcher = vocabulary.matcher(text)
     matcher.compute_bitmask()
     if matcher.is_error():
         raise ValueError(matcher.get_error())
+    if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MOST_BUILD_S):
+        raise ValueError(f"it is so complex that it would stop other answers for {took:.1f} s")
     return text.encode()
 
 
@@ -117,6 +126,7 @@ class Masks:
     def __init__(self, vocab_size: int, table: Callable[[], MaskVocabulary]) -> None:
         self._size = vocab_size
         self._table = functools.cache(table)
+        self._at_start = functools.lru_cache(_KEPT_GRAMMARS)(self._matcher)  # shared by the choices of a request
         self._sessions: dict[SessionId, _Matched] = {}  # least recently used first
 
     def allowed(
@@ -152,10 +162,13 @@ class Masks:
         """Free an ended session's matcher."""
         self._sessions.pop(session, None)
 
+    def _matcher(self, grammar: bytes) -> Any:
+        return self._table().matcher(grammar.decode(errors="replace"))
+
     def _after(self, session: SessionId, constraint: Constraint, ids: tuple[int, ...]) -> Any:
         known = self._sessions.pop(session, None)
         if known is None or ids[: len(known.ids)] != known.ids:
-            known = _Matched(self._table().matcher(constraint.grammar.decode(errors="replace")))
+            known = _Matched(self._at_start(constraint.grammar).deep_copy())
         for token in ids[len(known.ids) :]:
             known.matcher.consume_token(token)
         known.ids = ids

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from meshd.errors import GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
 from meshd.inference.masks import Masks, byte_table, compile_grammar
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
@@ -53,3 +54,10 @@ def test_bias_and_min_tokens_change_only_their_tokens(sampling: Sampling) -> Non
     found = window(LOGITS, Masks(2000, byte_table), sampling, constraint)
     assert found[:5] == draw(LOGITS[:5], 0, sampling)
     assert found[5].token == 7
+
+
+def test_a_grammar_that_would_stall_the_engine_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = iter([0.0, 0.9])  # what this grammar takes at ten times the length
+    monkeypatch.setattr("time.thread_time", lambda: next(clock))
+    with pytest.raises(GrammarFailed, match=r"x cannot be enforced: .* stop other answers for 0\.9 s"):
+        compile_grammar(answer_grammar(HERMES, {}, Subgrammar("regex", "a?b?" * 500, "x")))

@@ -26,7 +26,7 @@ from meshd.models.checkpoint import TensorPlan, write_safetensors
 from meshd.models.files import Progress
 from meshd.models.gguf import architectures
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
-from meshd.models.gguf.tokenizer import tokenizer_files
+from meshd.models.gguf.tokenizer import beside_digest, tokenizer_files
 
 # --- names and layouts ------------------------------------------------------------------------------------------------
 # llama.cpp rotates adjacent pairs where transformers rotates halves, so its converter permutes the rows of ``attn_q`` and
@@ -285,7 +285,7 @@ def write_small_files(
         value = metadata.get(f"general.sampling.{key}")
         if isinstance(value, int | float) and abs(value) < 1e9:
             generation[name] = round(value, 6)  # stored as float32
-    _write_json(target / "generation_config.json", generation)
+    _write_json(target / "generation_config.json", generation | beside_digest(metadata))
 
 
 def _refuse_unknown_types(model: Gguf) -> None:

@@ -20,6 +20,8 @@ from typing import Any, Final
 from meshd.errors import ModelRefused
 
 _HEADER_CAP: Final = 256 << 20
+_MAX_VALUES: Final = 4 << 20  # each takes up to 100 bytes here; the largest vocabularies have 1.3 million
+_NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos", "eos", "unknown", "padding"))
 _VERSIONS: Final = (2, 3)
 _SPLIT: Final = frozenset({"split.no", "split.count", "split.tensors.count"})
 _PIECE_BYTES: Final = 4 << 20
@@ -144,17 +146,27 @@ def _mistaken(path: Path) -> str:
     return "" if head else "it is empty; download it again"
 
 
+def _drop_unknown_tokens(metadata: dict[str, Any]) -> None:
+    """Like llama.cpp, ignore a key that names a token outside the vocabulary. Some files say 4294967295 for "none"."""
+    tokens = metadata.get("tokenizer.ggml.tokens")
+    if isinstance(tokens, list) and metadata.get("tokenizer.ggml.model") not in (None, "none", "no_vocab"):
+        for key in _NAMED_TOKENS:
+            if type(metadata.get(key)) is int and not 0 <= metadata[key] < len(tokens):
+                del metadata[key]
+
+
 class _Header:
     """GGUF header parser. Truncated or invalid input raises ValueError, IndexError or struct.error."""
 
     def __init__(self, data: mmap.mmap) -> None:
         self._data = data
         self._at = 0
+        self._values = 0
 
     def read(self, path: Path, size: int) -> Gguf:
         if self._bytes(4) != b"GGUF" or self._number("I") not in _VERSIONS:
             raise ValueError(f"it does not begin as one of version {' or '.join(map(str, _VERSIONS))}")
-        count, keys = self._number("Q"), self._number("Q")
+        count, keys = self._count("Q", weight=8), self._count("Q", weight=4)
         metadata: dict[str, Any] = {}
         types: dict[str, str] = {}
         for _ in range(keys):
@@ -162,6 +174,7 @@ class _Header:
             if key in metadata:
                 raise ValueError(f"key {key!r} stands twice")
             types[key], metadata[key] = self._value(_KINDS[self._number("I")])
+        _drop_unknown_tokens(metadata)
         facts = [self._tensor() for _ in range(count)]
         alignment = metadata.get("general.alignment", 32)
         if (
@@ -183,7 +196,7 @@ class _Header:
         import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
 
         name = self._text()
-        shape = tuple(self._number("Q") for _ in range(self._number("I")))[::-1]
+        shape = tuple(self._number("Q") for _ in range(self._count("I")))[::-1]
         kind = gguf.GGMLQuantizationType(self._number("I"))
         values, size = gguf.GGML_QUANT_SIZES[kind]
         if not shape or shape[-1] % values:
@@ -196,7 +209,7 @@ class _Header:
             return kind, self._text()
         if kind != "ARRAY":
             return kind, self._number(_FORMS[kind])
-        inner, count = _KINDS[self._number("I")], self._number("Q")
+        inner, count = _KINDS[self._number("I")], self._count("Q")
         if inner == "STRING":
             return inner, [self._text() for _ in range(count)]
         if inner == "ARRAY":
@@ -209,8 +222,17 @@ class _Header:
         self._at += struct.calcsize(f"<{form}")
         return value
 
+    def _count(self, form: str, weight: int = 1) -> int:
+        """The length of a list, whose entries take the memory of ``weight`` values each."""
+        count: int = self._number(form)
+        self._values += count * weight
+        if self._values > _MAX_VALUES:
+            raise ValueError(f"its header has more than {_MAX_VALUES} values")
+        return count
+
     def _text(self) -> str:
-        return self._bytes(self._number("Q")).decode()
+        """llama.cpp takes any bytes, and some files have their name in Latin-1."""
+        return self._bytes(self._number("Q")).decode(errors="replace")
 
     def _bytes(self, size: int) -> bytes:
         data = self._data[self._at : self._at + size]

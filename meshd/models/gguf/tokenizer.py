@@ -23,8 +23,11 @@ _NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # llama.cpp's token typ
 LIBRARY_KEY: Final = "gguf_vocabulary"
 """In ``tokenizer_config.json``: the GGUF's own keys with their types, where only llama.cpp can read them."""
 
-TEMPLATES_FILE: Final = "meshd-templates.json"
-"""A GGUF's further chat templates by name. The file lies beside the digest, which was defined without it."""
+TEMPLATES_KEY: Final = "chat_templates"
+"""In ``generation_config.json``: a GGUF's further chat templates, by name."""
+
+SUPPRESS_KEY: Final = "suppress_tokens"
+"""In ``generation_config.json``, as transformers has it: ids that are never drawn."""
 
 _CONFIG_KEYS: Final = frozenset(
     {"tokenizer_class", "add_bos_token", "clean_up_tokenization_spaces", "chat_template"}
@@ -208,6 +211,17 @@ def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Jso
     return {**config, LIBRARY_KEY: {key: [types[key], metadata[key]] for key in keys}}
 
 
+def beside_digest(metadata: Mapping[str, Any]) -> Json:
+    """Keys for ``generation_config.json``. The tokenizer's own files are part of the digest, so they can take nothing new. That
+    file is not, and every version passes it on to its neighbours."""
+    template = metadata.get("tokenizer.chat_template.tool_use")
+    suppressed = metadata.get("tokenizer.ggml.suppress_tokens")
+    return {
+        **({TEMPLATES_KEY: {"tool_use": template}} if isinstance(template, str) else {}),
+        **({SUPPRESS_KEY: suppressed} if isinstance(suppressed, list) else {}),
+    }
+
+
 def is_of_gguf(config: Mapping[str, Any]) -> bool:
     """True for a ``tokenizer_config.json`` that this module has written. transformers writes more keys."""
     written = {"add_bos_token", "clean_up_tokenization_spaces"} <= config.keys() <= _CONFIG_KEYS
@@ -215,7 +229,10 @@ def is_of_gguf(config: Mapping[str, Any]) -> bool:
 
 
 def end_tokens(metadata: Mapping[str, Any]) -> list[int]:
-    """The ids at which llama.cpp ends an answer: those that the file names, and some that it knows by their text."""
+    """The ids at which llama.cpp ends an answer: those that the file names, and some that it knows by their text.
+
+    They are part of the digest, so more of them belong in `special_tokens.py`.
+    """
     named = [metadata.get(f"tokenizer.ggml.{key}_token_id") for key in ("eos", "eot", "eom")]
     tokens = metadata.get("tokenizer.ggml.tokens")
     known = {text: index for index, text in enumerate(tokens if isinstance(tokens, list) else ()) if text in _ENDS}

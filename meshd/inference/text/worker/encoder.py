@@ -75,12 +75,7 @@ class Encoder:
 
     def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
         """`Text.encode`."""
-        before, after = self._around
-        ids = [*before, *self._ids(text if special else self._masked(text), limit), *after]
-        if self._bos is None or self._add_bos is None:
-            return ids
-        first = next((at for at, token in enumerate(ids) if token != self._bos), len(ids))
-        return [self._bos] * self._add_bos + ids[first:]
+        return self._begun(self._ids(text if special else self._masked(text), limit)) + self._around[1]
 
     def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
         """`Text.infill`."""
@@ -193,6 +188,10 @@ class Encoder:
         if self._bos is None or self._add_bos is None:
             return self._around[0]
         return [self._bos] * self._add_bos
+
+    def _begun(self, ids: list[int]) -> list[int]:
+        """The ids with the begin token, unless the text has written it."""
+        return ids if ids[: len(self._begin_ids)] == self._begin_ids else self._begin_ids + ids
 
     def _masked(self, text: str) -> str:
         return self._control.sub(lambda found: found[0][:1] + self._splitter + found[0][1:], text)

@@ -21,7 +21,7 @@ from meshd.inference.text.tool_formats import CALL_ENDS
 from meshd.inference.text.worker.conversation import plain_messages
 from meshd.inference.text.worker.encoder import Encoder, config_end_ids, read_config
 from meshd.inference.text.worker.template import ChatTemplate
-from meshd.models.gguf.tokenizer import TEMPLATES_FILE
+from meshd.models.gguf.tokenizer import TEMPLATES_KEY
 from meshd.models.manifest import read_manifest, tokenizer_sha256
 from meshd.models.tokenizer_json import TEMPLATE_FILE, library_vocabulary
 
@@ -69,8 +69,7 @@ class TextModel(Encoder):
         text = template.render(prepared, self._masked_all(variables or {}), continue_final=continue_final)
         ids = self._ids(text, limit, "messages")
         # A checkpoint's template writes the begin token. Many a GGUF's leaves that to llama.cpp.
-        begin = self._begin_ids if self._of_gguf else []
-        return ids if ids[: len(begin)] == begin else begin + ids
+        return self._begun(ids) if self._of_gguf else ids
 
     def find_turn_end(self) -> frozenset[int]:
         """All end tokens, now with the one that the template writes after an assistant's turn. Runs the template."""
@@ -138,7 +137,8 @@ def _template_sources(folder: Path) -> dict[str, str]:
     if isinstance(source, list):
         named = {str(entry.get("name")): entry.get("template") for entry in source if isinstance(entry, Mapping)}
     else:
-        named = {**read_config(folder / TEMPLATES_FILE), "default": source}
+        further = read_config(folder / "generation_config.json").get(TEMPLATES_KEY)
+        named = {**(further if isinstance(further, Mapping) else {}), "default": source}
     return {name: text for name, text in named.items() if isinstance(text, str)}
 
 
