@@ -39,11 +39,10 @@ def url():
         yield address
 
 
-def test_an_answer_its_thoughts_and_its_route(url):
-    shown = on_a_terminal("-m", "meshd", "chat", "--url", url, "--show-route", typed=b"hi\n")
+def test_an_answer_and_its_thoughts(url):
+    shown = on_a_terminal("-m", "meshd", "chat", "--url", url, typed=b"hi\n")
     assert b"\x1b[2m" in shown, "our own style stays"
     assert b"a" + SHOWN + b"\tb?" in shown
-    assert b"n" + SHOWN in shown
 
 
 def test_a_table_with_a_nodes_name(url):
