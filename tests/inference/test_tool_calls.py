@@ -167,7 +167,10 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
     (XML, f"<think>{XML_CALL} or not?</think>No.", f"{XML_CALL} or not?", "No.", 0),
     (XML, f"<think>Say {XML_CALL}</think>\n{XML_CALL}", f"Say {XML_CALL}", "", 1),
     (MISTRAL, "[THINK]No [TOOL_CALLS] now.[/THINK]Paris", "No [TOOL_CALLS] now.", "Paris", 0),
+    (XML, "<think>As <function=go><parameter=to>?</think>Paris", "As <function=go><parameter=to>?", "Paris", 0),
     # stray and missing tags
+    (MISTRAL, f"[TOOL_CALLS]go{ARGS}", "", "", 1),
+    (XML, f"<function=go>\n{PARAMETERS}</function>Wait.", "", "Wait.", 1),
     (GEMMA, "Paris<channel|><|channel>thought\n<channel|>", "", "Paris", 0),
     (HERMES, "Models write <think> and </think>.", "", "Models write <think> and </think>.", 0),
     (XML, XML_CALL.replace("</parameter>\n", ""), "", "", 1),
@@ -238,6 +241,7 @@ FILES = [
     "<parameter=n>\n1\n</parameter>\n<parameter=m>\n2\n</parameter>",
     "<parameter=zip>\n1\n</parameter>\nis how one writes it",
     "Use <parameter=x> here",
+    "It begins with\n<parameter=zip>\nand goes on",
     "\n  indented\n\n",
     *(f"An example:\n{call}\n{call}\nThe end." for call in (XML_CALL, GLM_CALL, M2_CALL)),
 ]

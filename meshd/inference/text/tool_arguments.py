@@ -166,8 +166,9 @@ class _Tags:
                     return None, quoted[-1].start()  # the model gave up this call and began again
                 plain = not depth and (begins_line or not on_lines)
                 if following and self._ends(following, keys, plain=plain, quoted=bool(quoted)):
-                    for opening, stop in zip(unclosed, [*unclosed[1:], tag], strict=True):
-                        self._store(opening, text[opening.end() : stop.start()])
+                    if following["open"] and following["key"] in keys:  # so the earlier one was text
+                        del unclosed[1:]
+                    self._values |= dict(map(self._value, unclosed, [*unclosed[1:], tag]))
                     return following, tag.end()
                 if tag["end"] and not depth:
                     del quoted[-1:]
@@ -178,11 +179,12 @@ class _Tags:
         return None, len(text)
 
     def _following(self, tag: re.Match[str]) -> re.Match[str] | None:
-        """What follows the value if it ends at ``tag``. Without the value's own closing tag, two others must agree."""
+        """What follows the value if it ends at ``tag``. Without its own closing tag, the call must clearly end there."""
         if tag["close"]:
             return self._next.match(self._text, tag.end())
         following = self._next.match(self._text, tag.start())
-        return following if following and following["closed"] else None
+        agreed = following and self._form.closer and (following["closed"] or following["last"] is not None)
+        return following if agreed else None
 
     def _lacks(self, key: str) -> bool:
         return key not in self._values and (key in self._declared or not self._declared)
@@ -197,20 +199,20 @@ class _Tags:
         if following["more"]:
             return True
         # Prose after the call. If that closes the value once more, it is the rest of the value.
-        return plain and following["closed"] is not None and not self._closes_again(following.end())
+        return plain and not self._closes_again(following.end())
 
     def _closes_again(self, at: int) -> bool:
         tag = self._tags.search(self._text, at)
         return bool(tag and (tag["close"] or tag["end"]))
 
-    def _store(self, opening: re.Match[str], raw: str) -> None:
+    def _value(self, opening: re.Match[str], stop: re.Match[str]) -> tuple[str, object]:
+        raw = self._text[opening.end() : stop.start()]
         if self._form.padded:
             raw = raw.removeprefix("\n").removesuffix("\n")
         key, marks = opening["key"], opening.groupdict()
         if marks.get("string"):
-            self._values[key] = raw
-        else:
-            self._values[key] = loads(raw, raw) if marks.get("json") else self._schema.child(key).value(raw)
+            return key, raw
+        return key, loads(raw, raw) if marks.get("json") else self._schema.child(key).value(raw)
 
 
 def _tagged(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:

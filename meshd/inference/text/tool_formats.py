@@ -111,7 +111,7 @@ MISTRAL: Final = ToolFormat(
     _MISTRAL,
     "",
     f"{_MISTRAL}NAME[ARGS]",
-    header=rf"{_NAME}\s*(?:\[CALL_ID\][^\[]*)?\[ARGS\]",
+    header=rf"{_NAME}\s*(?:(?:\[CALL_ID\][^\[]*)?\[ARGS\]|(?=\{{))",
     ids="short",
 )
 GEMMA: Final = ToolFormat(
@@ -120,7 +120,7 @@ GEMMA: Final = ToolFormat(
     "<tool_call|>",
     "<|tool_call>call:NAME",
     "<tool_call|>",
-    header=rf"(?:call)?:{_NAME}\s*(?=\{{)",
+    header=rf"(?:call:|:)?{_NAME}\s*(?=\{{)",
     notation="literal",
     noise=("<|channel>",),
 )

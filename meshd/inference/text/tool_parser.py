@@ -106,6 +106,7 @@ class MessageParser:
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
         self._drafting = False  # calls are held back: they may turn out to be part of a thought
+        self._thought_end = ""  # the tag that the leading thought still lacks
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
@@ -133,7 +134,9 @@ class MessageParser:
     def _answer(self, *, opened: bool) -> Parse[None]:
         scan, (begin, end) = self._in, self._think
         if opened or (yield from scan.accept(begin)):
+            self._thought_end = end
             yield from self._thought()
+            self._thought_end = ""
         elif (yield from scan.accept(end)):
             yield from self._skip_space()
         prose = _Trimmed(self._content.append, strip=False)
@@ -232,6 +235,12 @@ class MessageParser:
             elif marked or name in self._tools:
                 yield from scan.rest()
                 arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
+                if (
+                    arguments is None
+                    and self._thought_end
+                    and (at := scan.text.find(self._thought_end, scan.at, end)) >= 0
+                ):
+                    end, self._thought_end = at, ""  # the thought only spoke of a call
                 scan.take(end)
                 if arguments is not None:
                     self._begin(name, dumps(arguments))
