@@ -6,24 +6,28 @@ Pure except for tokenizer calls. All validation happens here, before any hop.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from meshd.api.fields import Fields, checked_text, shown
 from meshd.api.node import ApiModel
+from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import supported
 from meshd.api.tools import read_calls, read_tools
+from meshd.api.truncation import cuts, from_cut
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
-from meshd.inference.text.tool_formats import HERMES, described_turns, native_turns
+from meshd.inference.text.tool_formats import HERMES, ChatMessage, described_turns, native_turns
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
 MAX_MESSAGES = 4096
 _CHARS_PER_TOKEN = 8  # twice what usual text has
-_CUT_TOKENS = 16  # a truncated text may have this many more tokens than the whole
+_ANSWER_SHARE = 8  # a conversation that may be shortened leaves an eighth of the context to the answer
 ROLES = ("system", "user", "assistant", "developer", "tool")
 
 
@@ -105,59 +109,79 @@ def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
     return spec.context - len(prompt)
 
 
-async def refuse_hopeless(content: str, owner: EntryModel, param: str) -> None:
-    """Raise ContextLengthExceeded if a prefix of the text is already too long.
+async def chat_prompt(
+    fields: Fields, owner: EntryModel, notes: Notes | None = None, max_tokens: int | None = None
+) -> Sequence[int]:
+    """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded.
 
-    Tokenization is serial, so megabytes of text would block every other answer.
+    ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer has room.
     """
-    context = owner.spec.context
-    if len(content) <= _CHARS_PER_TOKEN * context:
-        return
-    begin = await owner.text.encode(content[: _CHARS_PER_TOKEN * context])
-    if len(begin) > context + _CUT_TOKENS:
-        raise ContextLengthExceeded(
-            f"the prompt has more than {len(begin) - _CUT_TOKENS} tokens and {owner.spec.name} a context of {context}",
-            param=param,
-        )
+    messages, context = read_messages(fields.get("messages"), notes), owner.spec.context
+    tools = read_tools(fields).tools
+    if notes is None or not fields.flag("truncate"):
+        return await _prompt(messages, tools, fields, owner)
+    most = context - with_room(max_tokens, max(1, context // _ANSWER_SHARE))
+
+    async def fitting(cut: int) -> Sequence[int] | None:
+        with suppress(ContextLengthExceeded):
+            if len(prompt := await _prompt(from_cut(messages, cut), tools, fields, owner)) <= most:
+                return prompt
+        return None
+
+    if best := await fitting(0):
+        return best
+    places = cuts(messages, step=context // 4)  # characters: about a sixteenth of the context in tokens
+    low, high, cut = 0, len(places) - 1, max(places, default=0)
+    while low < high:
+        middle = (low + high) // 2
+        if prompt := await fitting(places[middle]):
+            best, cut, high = prompt, places[middle], middle
+        else:
+            low = middle + 1
+    kept = from_cut(messages, cut)
+    if len(kept) < len(messages):
+        notes.name("messages.oldest")
+    return best or await _prompt(kept, tools, fields, owner)
 
 
-async def chat_prompt(fields: Fields, owner: EntryModel) -> Sequence[int]:
-    """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded."""
-    messages = read_messages(fields.get("messages"))
-    variables = fields.get("chat_template_kwargs") or {}
-    tools, form = read_tools(fields).tools, owner.text.template.tools
+async def _prompt(
+    messages: Sequence[ChatMessage], tools: Sequence[Mapping[str, Any]], fields: Fields, owner: EntryModel
+) -> Sequence[int]:
+    variables, form = fields.get("chat_template_kwargs") or {}, owner.text.template.tools
+    render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
+    # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
+    if sum(len(message.get("reasoning_content", "")) for message in messages) > _CHARS_PER_TOKEN * owner.spec.context:
+        messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
     uses_tools = tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)
     if uses_tools and form and form.shows != "nothing":
         try:
-            return await _rendered(native_turns(messages, form), {**variables, "tools": tools or None}, owner)
-        except CallerError:
+            return await render(native_turns(messages, form), {**variables, "tools": tools or None})
+        except CallerError as error:
             # Hermes' own template fails on nested schemas. Described tools lead to the same calls.
-            if form != HERMES:
+            if form != HERMES or isinstance(error, ContextLengthExceeded):
                 raise
-    return await _rendered(described_turns(messages, tools), variables, owner)
+    return await render(described_turns(messages, tools), variables)
 
 
-async def _rendered(
-    messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any], owner: EntryModel
-) -> Sequence[int]:
-    text = "".join(message["content"] + str(message.get("tool_calls", "")) for message in messages)
-    await refuse_hopeless(text + (str(variables) if variables else ""), owner, "messages")
-    # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
-    thoughts = sum(len(message.get("reasoning_content", "")) for message in messages)
-    if thoughts > _CHARS_PER_TOKEN * owner.spec.context:
-        messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
-    return await owner.text.chat(messages, variables)
+def is_continued(fields: Fields) -> bool:
+    """Whether the answer goes on where a last turn by the assistant ends."""
+    match fields.get("messages"):
+        case [*_, {"role": "assistant"} as last]:
+            return fields.flag("prefill_assistant") and not last.get("tool_calls")
+    return False
 
 
-def read_messages(value: object) -> list[Mapping[str, Any]]:
-    """Chat messages with their content as plain text. Raises CallerError, or UnsupportedParameter for images."""
+def read_messages(value: object, notes: Notes | None) -> list[Mapping[str, Any]]:
+    """Chat messages with their content as plain text. Raises CallerError, also for other parts without ``notes``."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
     names: dict[str, str] = {}
-    return [_message(item, f"messages[{index}]", names) for index, item in enumerate(value)]
+    if notes is not None:
+        notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
+    return [_message(item, f"messages[{index}]", names, notes) for index, item in enumerate(value)]
 
 
-def _message(item: object, param: str, names: dict[str, str]) -> Mapping[str, Any]:
+def _message(item: object, param: str, names: dict[str, str], notes: Notes | None) -> Mapping[str, Any]:
     """``names`` collects the tool of each call id, for templates that name it beside its result."""
     if not isinstance(item, dict):
         raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
@@ -169,8 +193,8 @@ def _message(item: object, param: str, names: dict[str, str]) -> Mapping[str, An
     content = item.get("content")
     if content is None and role in ("assistant", "tool"):
         content = ""
-    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content")}
-    reasoning = item.get("reasoning_content")  # of an earlier answer; some templates repeat it
+    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content", notes)}
+    reasoning = item.get("reasoning_content") or item.get("reasoning")  # of an earlier answer; some templates repeat it
     if role == "assistant" and isinstance(reasoning, str):
         message["reasoning_content"] = reasoning.encode("utf-8", "replace").decode()
     fields = Fields(item, f"{param}.")
@@ -185,8 +209,8 @@ def _message(item: object, param: str, names: dict[str, str]) -> Mapping[str, An
     return message
 
 
-def _content(content: object, param: str) -> str:
-    """A string, or a list of text parts joined."""
+def _content(content: object, param: str, notes: Notes | None) -> str:
+    """A string, or a list of parts joined."""
     if not isinstance(content, list):
         return checked_text(content, param)
     texts = []
@@ -194,11 +218,13 @@ def _content(content: object, param: str) -> str:
         name = f"{param}[{index}]"
         if not isinstance(part, dict):
             raise CallerError(f"{name} must be an object with a type, not {shown(part)}", param=name)
-        if part.get("type") != "text":
-            raise UnsupportedParameter(
-                f"{name}: only text parts are supported, not {shown(part.get('type'))}", param=name
-            )
-        texts.append(checked_text(part.get("text"), f"{name}.text"))
+        if (kind := part.get("type")) in ("text", "input_text", "output_text", "refusal"):
+            key = "refusal" if kind == "refusal" else "text"
+            texts.append(checked_text(part.get(key), f"{name}.{key}"))
+        elif notes is not None:
+            texts.append(notes.instead_of(Fields(part, f"{name}.")))
+        else:
+            raise UnsupportedParameter(f"{name}: only text parts are supported, not {shown(kind)}", param=name)
     return "".join(texts)
 
 

@@ -25,7 +25,6 @@ from meshd.api.body import (
     chat_prompt,
     read_sampling,
     read_stops,
-    refuse_hopeless,
     room_for,
     with_room,
 )
@@ -99,8 +98,7 @@ async def _prompt(fields: Fields, owner: EntryModel) -> _Source:
     if names == ["messages"]:
         return _Source("messages", tuple(await chat_prompt(fields, owner)))
     prompt = fields.text("prompt")
-    await refuse_hopeless(prompt, owner, "prompt")
-    return _Source("prompt", tuple(await owner.text.encode(prompt)))
+    return _Source("prompt", tuple(await owner.text.encode(prompt, limit=owner.spec.context)))
 
 
 def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:

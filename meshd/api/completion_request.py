@@ -11,9 +11,10 @@ from typing import Final
 
 from msgspec import structs
 
-from meshd.api.body import EntryModel, chat_prompt, read_sampling, read_stops, refuse_hopeless, room_for, with_room
+from meshd.api.body import EntryModel, chat_prompt, is_continued, read_sampling, read_stops, room_for, with_room
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.node import ApiModel
+from meshd.api.notes import Notes
 from meshd.api.parameters import MAX_TOKENS, refuse, with_model_defaults
 from meshd.api.structured import read_bias, read_structure
 from meshd.api.tools import read_tools
@@ -48,18 +49,23 @@ class CompletionRequest:
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     echo: bool = False
     prompt_only: bool = False  # ``max_tokens`` is 0
+    ignored: tuple[str, ...] = ()  # parts of the conversation that the model does not get
 
 
 async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
     """``POST /v1/chat/completions``."""
-    refuse(fields, "echo")
+    refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
     if alternatives and not logprobs:
         raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
     max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
     use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
-    prompt = await chat_prompt(fields, owner)
+    notes = Notes()
+    if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
+        fields = fields.replaced({"prefill_assistant": None})
+        notes.name("prefill_assistant")
+    prompt = await chat_prompt(fields, owner, notes, max_tokens)
     form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
     if use.forced or structure:
         content = None if use.forced else structure
@@ -74,11 +80,14 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
     def parser() -> MessageParser:
         opened = think is not None and not think[0]
         tags = template.think_tags if template.thinks else None
-        return MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
+        made = MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
+        if form == HARMONY and is_continued(fields):
+            made.push("<|message|>")  # the prompt has the header
+        return made
 
     markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     wanted = _wanted(fields, owner, node, tenant, wish)
-    return replace(wanted, parser=parser, markup=markup, stops=() if use.forced else wanted.stops)
+    return replace(wanted, parser=parser, markup=markup, stops=() if use.forced else wanted.stops, ignored=notes.names)
 
 
 async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
@@ -96,7 +105,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, ten
     echo, structure = fields.flag("echo"), read_structure(fields)
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
     max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
-    prompts = [await _encoded(prompt, owner) for prompt in _prompts(fields.get("prompt"))]
+    prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
     grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""
     most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
     wish = _Wish("prompt", prompts, most, alternatives, grammar, owner.text.eos_ids)
@@ -111,13 +120,17 @@ def _prompts(value: object) -> list[object]:
     return several
 
 
-async def _encoded(prompt: object, owner: EntryModel) -> Sequence[int]:
+async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[int]:
+    """The client has formatted the prompt, so it may spell out control tokens. Around a gap to fill, text is only text."""
     if isinstance(prompt, list):
+        if suffix:
+            raise CallerError("suffix needs a prompt that is text", param="suffix")
         return token_ids(prompt, "prompt", owner.spec.vocab_size)
     if not isinstance(prompt, str):
         raise CallerError(f"prompt must be a string or a list of token ids, not {shown(prompt)}", param="prompt")
-    await refuse_hopeless(checked_text(prompt, "prompt"), owner, "prompt")
-    return await owner.text.encode(prompt)
+    if suffix:
+        return await owner.text.infill(checked_text(prompt, "prompt"), suffix, limit=owner.spec.context)
+    return await owner.text.encode(checked_text(prompt, "prompt"), special=True, limit=owner.spec.context)
 
 
 def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:

@@ -27,6 +27,7 @@ from meshd.api.body import (
 from meshd.api.completion_request import CompletionRequest
 from meshd.api.message import Response, Writer, json_response
 from meshd.api.node import ApiModel
+from meshd.api.notes import ignored_headers
 from meshd.api.sse import DONE, SSE_HEADERS, frame
 from meshd.api.views import Hive
 from meshd.chain.request import Finished
@@ -90,6 +91,7 @@ async def answer_openai(
 ) -> Response | None:
     """Run a request and format its answer in ``shape``."""
     cut = () if wanted.cut_to is None else (("X-Mesh-Max-Tokens", str(wanted.cut_to)),)
+    notices = (*cut, *ignored_headers(wanted.ignored))
     head: dict[str, Any] = {}
     choices = []
     prompt_tokens = answer_tokens = cached_tokens = 0
@@ -111,7 +113,7 @@ async def answer_openai(
             head = head or _head(shape, answer, owner, stream=wanted.stream)
             choice = _ChoiceWriter(index, answer, wanted, owner.text, chat=shape.chat)
             if wanted.stream and index == 0:
-                await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms), *cut))
+                await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms), *notices))
             if wanted.stream:
                 await send_route(answer.report)
                 await choice.stream(send)
@@ -124,7 +126,7 @@ async def answer_openai(
             cached_tokens += answer.report.cached_tokens
     document = {**head, "choices": choices, "usage": usage_json(prompt_tokens, answer_tokens, cached_tokens)}
     if not wanted.stream:
-        return json_response(document, headers=(*answer_headers(answer.report, node.directory()), *cut))
+        return json_response(document, headers=(*answer_headers(answer.report, node.directory()), *notices))
     if wanted.include_usage:
         await writer.send(frame(document))
     await writer.send(DONE)

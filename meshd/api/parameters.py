@@ -36,7 +36,7 @@ class Dialect:
     any_seed: int | None = -1
     reads: frozenset[str] = frozenset(
         {"max_completion_tokens", "tools", "tool_choice", "n", "echo", "logit_bias", "min_tokens", "ignore_eos"}
-        | set(STRUCTURE_PARAMETERS)
+        | {"suffix", *STRUCTURE_PARAMETERS}
     )
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from meshd.api.body import EntryModel, chat_prompt, refuse_hopeless
+from meshd.api.body import EntryModel, chat_prompt
 from meshd.api.fields import Fields, token_ids
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiModel
+from meshd.api.notes import Notes
 from meshd.errors import CallerError
 
 _CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running answers
@@ -13,7 +14,7 @@ _CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running
 
 async def tokenize(fields: Fields, own: EntryModel, _node: ApiModel, _request: Request, _writer: Writer) -> Response:
     """Return the ids of ``messages``, ``prompt`` (vLLM) or ``content`` (llama.cpp). Raises CallerError."""
-    tokens = await (chat_prompt(fields, own) if fields.given("messages") else _encode(fields, own))
+    tokens = await (chat_prompt(fields, own, Notes()) if fields.given("messages") else _encode(fields, own))
     return json_response({"tokens": list(tokens), "count": len(tokens), "max_model_len": own.spec.context})
 
 
@@ -23,8 +24,7 @@ async def _encode(fields: Fields, own: EntryModel) -> list[int]:
         raise CallerError("one of prompt, content and messages is required", param="prompt")
     begin = fields.flag("add_special_tokens", fields.flag("add_special", default=name == "prompt"))
     special = fields.flag("parse_special", default=name == "content")
-    await refuse_hopeless(fields.text(name), own, name)
-    tokens = await own.text.encode(fields.text(name), special=special)
+    tokens = await own.text.encode(fields.text(name), special=special, limit=own.spec.context)
     added = [] if begin else await own.text.encode("")
     return tokens[len(added) :] if tokens[: len(added)] == added else tokens
 

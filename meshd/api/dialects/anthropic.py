@@ -10,6 +10,7 @@ from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
     TEMPLATE_FIELDS,
     Translation,
+    continuing,
     copied,
     function_tool,
     invalid,
@@ -26,8 +27,8 @@ from meshd.api.dialects.request import (
     unsupported,
 )
 from meshd.api.fields import Fields
+from meshd.api.notes import Notes, is_under_way
 from meshd.api.sse import ErrorFormat
-from meshd.errors import UnsupportedParameter
 
 _ERROR_TYPES: Final = {
     401: "authentication_error",
@@ -62,9 +63,8 @@ ERRORS: Final = ErrorFormat(_error, lambda error, status: named_event(_error(err
 
 def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
     """Translate ``POST /v1/messages``. Raises CallerError."""
-    body = read_prompt(fields) | copied(fields, "max_tokens", *SAMPLING_FIELDS)
-    if body["messages"][-1]["role"] == "assistant":
-        raise UnsupportedParameter("messages must end with a user turn: prefill is not supported", param="messages")
+    body, ignored = read_prompt(fields)
+    body |= copied(fields, "max_tokens", *SAMPLING_FIELDS)
     body |= present(stop=fields.get("stop_sequences")) | streaming(fields.flag("stream"))
     names = {"stop": "stop_sequences"}
     for parent, name in ((fields, "output_format"), (fields.object("output_config"), "format")):
@@ -72,28 +72,35 @@ def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
             required(parent.object(name), "type", "json_schema")
             body["response_format"] = schema_format(parent.object(name), "schema")
             names["response_format"] = parent.param(name)
-    return Translation(body, MessageEncoder(stamp), names)
+    return Translation(body, MessageEncoder(stamp), names, ignored)
 
 
-def read_prompt(fields: Fields) -> Json:
-    """Translate the fields that decide the prompt, which is all that ``count_tokens`` needs. Raises CallerError."""
+def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
+    """Translate the fields that decide the prompt, which is all that ``count_tokens`` needs, and name what is ignored.
+
+    Raises CallerError.
+    """
     refuse(fields, "the client has to run its tools", "mcp_servers", "container")
-    turns = [message for turn in objects(fields, "messages") for message in _turn(turn)]
+    given = objects(fields, "messages")
+    notes = Notes(under_way=is_under_way(given))
+    turns = [message for turn in given for message in _turn(turn, notes)]
     if not turns:
         raise invalid(fields, "messages", "a list of at least one message")
-    return (
+    body = (
         copied(fields, "model", *TEMPLATE_FIELDS)
+        | continuing(turns)
         | _tool_choice(fields)
         | present(
-            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", "text"))), *turns],
+            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", notes, "text"))), *turns],
             tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
             thinking=mapping(fields, "thinking"),
             reasoning_effort=fields.object("output_config").text("effort") or None,
         )
     )
+    return body, notes.names
 
 
-def _turn(turn: Fields) -> list[Json]:
+def _turn(turn: Fields, notes: Notes) -> list[Json]:
     """Return a turn's messages: one for each tool result, then the rest."""
     role = required(turn, "role", "user", "assistant", "system")
     if isinstance(turn.get("content"), str):
@@ -110,10 +117,13 @@ def _turn(turn: Fields) -> list[Json]:
             case "assistant", "tool_use":
                 calls.append(tool_call(required(block, "id"), required(block, "name"), mapping(block, "input") or {}))
             case "user", "tool_result":
-                content = ("Error: " if block.flag("is_error") else "") + plain_text(block, "content", "text")
+                notes.under_way = True
+                content = ("Error: " if block.flag("is_error") else "") + plain_text(block, "content", notes, "text")
                 results.append({"role": "tool", "tool_call_id": required(block, "tool_use_id"), "content": content})
-            case _:
+            case _, "thinking" | "redacted_thinking" | "tool_use" | "tool_result":
                 raise unsupported(block, "type", "send text, a user's tool_result, an assistant's thinking or tool_use")
+            case _:
+                texts.append(notes.instead_of(block))
     if results and not texts:
         return results
     more = present(reasoning_content="".join(thoughts) or None, tool_calls=calls or None)
@@ -192,7 +202,10 @@ class MessageEncoder(ReplyEncoder):
 
 def _content(block: ReplyBlock) -> Json:
     if block.kind == "call":
-        return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": block.arguments() or {}}
+        # Damaged arguments must not look like none. The tool refuses these, and the model tries again.
+        arguments = block.arguments()
+        given = {"invalid_json": block.text} if arguments is None else arguments
+        return {"type": "tool_use", "id": block.call_id, "name": block.name, "input": given}
     if block.kind == "reasoning":
         return {"type": "thinking", "thinking": block.text, "signature": ""}
     return {"type": "text", "text": block.text}

@@ -9,6 +9,7 @@ from typing import Final
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
 from meshd.api.dialects.request import (
     Translation,
+    continuing,
     copied,
     function_tool,
     invalid,
@@ -24,6 +25,7 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.message import dump_json
+from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import MAX_TOKENS
 from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
 
@@ -60,30 +62,36 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     encoder = LineEncoder(stamp, chat=True)
     functions = [tool.object("function") for tool in objects(fields, "tools")]
     tools = [function_tool(required(each, "name"), each, _parameters(each)) for each in functions]
-    body = _settings(fields) | present(messages=_messages(objects(fields, "messages")), tools=tools or None)
-    return Translation(body, encoder, _NAMES) if body["messages"] else encoder.loaded()
+    notes = Notes()
+    messages = _messages(objects(fields, "messages"), notes)
+    body = _settings(fields) | present(messages=messages, tools=tools or None) | continuing(messages)
+    body["truncate"] = fields.flag("truncate", default=True)
+    return Translation(body, encoder, _NAMES, notes.names) if messages else encoder.loaded()
 
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
-    """Translate ``POST /api/generate``; a ``raw`` one becomes a text completion. Raises CallerError."""
+    """Translate ``POST /api/generate``; one that is ``raw`` or has a ``suffix`` becomes a text completion. Raises CallerError."""
     refuse(fields, "only text is", "images")
-    refuse(fields, "format the prompt yourself and set raw", "template", "suffix")
+    refuse(fields, "format the prompt yourself and set raw", "template")
     refuse(fields, "send the conversation to /api/chat", "context")
     encoder = LineEncoder(stamp, chat=False)
-    body, prompt = _settings(fields), fields.text("prompt")
-    if not prompt:
+    body, prompt, suffix = _settings(fields), fields.text("prompt"), fields.text("suffix")
+    if not prompt and not suffix:
         return encoder.loaded()
-    if fields.flag("raw"):
-        refuse(fields, "leave out raw, or use /v1/completions", "logprobs")
+    if suffix or fields.flag("raw"):
+        refuse(fields, "leave out raw and suffix, or use /v1/completions", "logprobs")
         body.pop("logprobs", None)
-        return Translation({"max_tokens": MAX_TOKENS, **body, "prompt": prompt}, encoder, _NAMES)
+        body |= present(prompt=prompt, suffix=suffix or None)
+        return Translation({"max_tokens": MAX_TOKENS, **body}, encoder, _NAMES)
     messages = [*system_message(fields.text("system")), {"role": "user", "content": prompt}]
     return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
 
 
 def _parameters(function: Fields) -> Json | None:
-    """Ollama's Python client writes a union as ``"integer, string"``, which is not JSON Schema."""
+    """Ollama's Python client writes a union as ``"integer, string"``, and its Go client no type as ``""``."""
     schema = mapping(function, "parameters")
+    if schema is not None and schema.get("type") == "":
+        schema = {name: value for name, value in schema.items() if name != "type"}
     if schema is None or not isinstance(properties := schema.get("properties"), dict):
         return schema
     unions = {
@@ -111,14 +119,17 @@ def _settings(fields: Fields) -> Json:
     return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
 
 
-def _messages(turns: Sequence[Fields]) -> list[Json]:
+def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
     """Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool."""
     messages = []
     unanswered: dict[str, str] = {}  # id: tool
+    turns = [turn.replaced({"role": turn.text("role").lower()}) for turn in turns]
+    notes.under_way = is_under_way(turns)
     for number, turn in enumerate(turns):
-        refuse(turn, "only text is", "images")
-        role = required(turn, "role", "system", "user", "assistant", "tool")
-        message = present(role=role, content=turn.text("content"), reasoning_content=turn.text("thinking") or None)
+        role, content = required(turn, "role", "system", "user", "assistant", "tool"), turn.text("content")
+        if turn.get("images"):
+            content = f"{notes.for_kind('image', turn.param('images'))}\n{content}"
+        message = present(role=role, content=content, reasoning_content=turn.text("thinking") or None)
         made = objects(turn, "tool_calls", _MAX_CALLS)
         if calls := [_call(call, f"c{number:04}{at:04}") for at, call in enumerate(made)]:
             message["tool_calls"] = calls

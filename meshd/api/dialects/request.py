@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from meshd.api.dialects.reply import Json, ReplyEncoder
 from meshd.api.fields import Fields, shown
+from meshd.api.notes import Notes
 from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
@@ -91,20 +92,26 @@ def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
     return [Fields(item, f"{fields.param(name)}[{index}].") for index, item in enumerate(items)]
 
 
-def plain_text(fields: Fields, name: str, *kinds: str) -> str:
-    """Return a string, or a list of text blocks of the given types as paragraphs."""
+def plain_text(fields: Fields, name: str, notes: Notes, *kinds: str) -> str:
+    """Return a string, or a list of text blocks of the given types as paragraphs. Other blocks become notes."""
     if not isinstance(fields.get(name), list):
         return fields.text(name)
-    blocks = objects(fields, name)
-    for block in blocks:
-        if block.get("type") not in kinds:
-            raise unsupported(block, "type", "only text is")
-    return "\n\n".join(block.text("text") for block in blocks)
+    return "\n\n".join(
+        block.text("refusal" if block.get("type") == "refusal" else "text")
+        if block.get("type") in kinds
+        else notes.instead_of(block)
+        for block in objects(fields, name)
+    )
 
 
 def system_message(text: str) -> list[Json]:
     """Return the system message, or none for an empty text."""
     return [{"role": "system", "content": text}] if text else []
+
+
+def continuing(messages: list[Json]) -> Json:
+    """Return the field that has a last turn by the assistant continued, where a chat completion would begin a new one."""
+    return {"prefill_assistant": True} if messages and messages[-1]["role"] == "assistant" else {}
 
 
 def function_tool(name: str, tool: Fields, parameters: Json | None) -> Json:

@@ -31,10 +31,11 @@ from meshd.api.dialects.request import (
     unsupported,
 )
 from meshd.api.fields import Fields
+from meshd.api.notes import Notes, is_under_way
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat
 
 _NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
-_TEXTS: Final = ("input_text", "output_text", "text")
+_TEXTS: Final = ("input_text", "output_text", "text", "refusal")
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
 _ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 _ECHOED: Final[Json] = {  # fields of the request that the response repeats, with their defaults
@@ -75,12 +76,13 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     """Translate ``POST /v1/responses``. Raises CallerError."""
     refuse(fields, _STATELESS, "previous_response_id", "conversation", "prompt", "background")
     tools, ignored = _tools(fields)
+    notes = Notes()
     choice, allowed = _tool_choice(fields)
     logprobs = "message.output_text.logprobs" in fields.strings("include", 64) or bool(fields.get("top_logprobs"))
     body = copied(fields, "model", "top_logprobs", "parallel_tool_calls", *SAMPLING_FIELDS)
     body |= copied(fields, *TEMPLATE_FIELDS) | streaming(fields.flag("stream"))
     body |= present(
-        messages=[*system_message(fields.text("instructions")), *_input(fields)],
+        messages=[*system_message(fields.text("instructions")), *_input(fields, notes)],
         max_tokens=fields.get("max_output_tokens"),
         tools=[function for tool, function in tools if allowed is None or tool.function in allowed] or None,
         tool_choice=choice,
@@ -91,14 +93,16 @@ def read_response(fields: Fields, stamp: ReplyStamp) -> Translation:
     if fields.choice("truncation", ("auto", "disabled")) == "auto":
         ignored.append("truncation")
     encoder = ResponseEncoder(stamp, _ECHOED | copied(fields, *_ECHOED), {tool.function: tool for tool, _ in tools})
-    return Translation(body, encoder, _NAMES, tuple(ignored))
+    return Translation(body, encoder, _NAMES, (*ignored, *notes.names))
 
 
-def _input(fields: Fields) -> list[Json]:
+def _input(fields: Fields, notes: Notes) -> list[Json]:
     if isinstance(fields.get("input"), str):
         return [{"role": "user", "content": fields.text("input")}]
     messages: list[Json] = []
-    for role, run in groupby(map(_item, objects(fields, "input")), key=lambda message: message["role"]):
+    given = objects(fields, "input")
+    notes.under_way = is_under_way(given)
+    for role, run in groupby((_item(item, notes) for item in given), key=lambda message: message["role"]):
         items = list(run)
         messages += [_assistant_turn(items)] if role == "assistant" else items
     if not messages:
@@ -116,24 +120,25 @@ def _assistant_turn(items: list[Json]) -> Json:
     )
 
 
-def _item(item: Fields) -> Json:
+def _item(item: Fields, notes: Notes) -> Json:
     match kind := item.text("type", "message"):
         case "message":
             role = required(item, "role", "user", "assistant", "system", "developer")
-            return {"role": role, "content": plain_text(item, "content", *_TEXTS)}
+            return {"role": role, "content": plain_text(item, "content", notes, *_TEXTS)}
         case "reasoning":
-            thought = plain_text(item, "content", "reasoning_text", "text") or plain_text(
-                item, "summary", "summary_text"
-            )
+            thought = plain_text(item, "content", notes, "reasoning_text", "text")
+            thought = thought or plain_text(item, "summary", notes, "summary_text")
             return {"role": "assistant", "content": "", "reasoning_content": thought}
         case "function_call" | "custom_tool_call":
             arguments = item.text("arguments") if kind == "function_call" else {"input": item.text("input")}
             call = tool_call(required(item, "call_id"), _function_name(item), arguments or "{}")
             return {"role": "assistant", "content": "", "tool_calls": [call]}
         case "function_call_output" | "custom_tool_call_output":
-            output = plain_text(item, "output", *_TEXTS)
+            output = plain_text(item, "output", notes, *_TEXTS)
             return {"role": "tool", "tool_call_id": required(item, "call_id"), "content": output}
-    raise unsupported(item, "type", _STATELESS if kind == "item_reference" else "send messages, reasoning and calls")
+        case "item_reference":
+            raise unsupported(item, "type", _STATELESS)
+    return {"role": "assistant" if kind.endswith("_call") else "user", "content": notes.instead_of(item)}
 
 
 def _function_name(fields: Fields) -> str:

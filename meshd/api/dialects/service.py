@@ -28,6 +28,7 @@ from meshd.api.message import (
     leaf_error,
     with_headers,
 )
+from meshd.api.notes import ignored_headers
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.errors import BadFrame
 
@@ -49,10 +50,9 @@ def error_format(path: str) -> ErrorFormat:
 async def answer(core: Handler, translation: Translation, request: Request, writer: Writer) -> Response | None:
     """Answer in the client's dialect. ``core`` serves or forwards a request by its path."""
     body, encoder, began = translation.body, translation.encoder, trio.current_time()
-    ignored = (("X-Mesh-Ignored", ", ".join(translation.ignored)),) if translation.ignored else ()
-    if _MARKUP.search(
-        body.get("prompt", "")
-    ):  # a raw prompt may spell out control tokens; a text completion escapes them
+    ignored = ignored_headers(translation.ignored)
+    # A raw prompt may spell out control tokens, which entries of released versions escape in a text completion.
+    if "suffix" not in body and _MARKUP.search(body.get("prompt", "")):
         wanted = {"model": body.get("model"), "prompt": body["prompt"], "parse_special": True}
         tokens = await _tokenize(core, wanted, request, writer)
         if isinstance(tokens, Response):
@@ -75,8 +75,11 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
 
 async def count_tokens(core: Handler, request: Request, writer: Writer) -> Response:
     """``POST /v1/messages/count_tokens``."""
-    tokens = await _tokenize(core, anthropic.read_prompt(read_json(request.body)), request, writer)
-    return tokens if isinstance(tokens, Response) else json_response({"input_tokens": len(tokens)})
+    body, ignored = anthropic.read_prompt(read_json(request.body))
+    tokens = await _tokenize(core, body, request, writer)
+    if isinstance(tokens, Response):
+        return tokens
+    return json_response({"input_tokens": len(tokens)}, headers=ignored_headers(ignored))
 
 
 async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer) -> list[int] | Response:
@@ -147,7 +150,8 @@ class _TranslatingWriter:
         return self._writer.started
 
     async def start(self, status: int, headers: Headers) -> None:
-        await self._writer.start(status, tuple((dict(headers) | dict(self._encoder.HEADERS)).items()))
+        own = dict(self._encoder.HEADERS)
+        await self._writer.start(status, (*(header for header in headers if header[0] not in own), *own.items()))
         await self._send(self._encoder.begun())
 
     async def send(self, data: bytes) -> None:

@@ -80,7 +80,6 @@ def test_a_schema_and_a_stop_sequence(ask):
         ("wrong", {}, {}, "authentication_error", "key"),
         (KEY, {"model": "other"}, {}, "not_found_error", "other"),
         (KEY, {"system": "x" * 5000}, {}, "invalid_request_error", "prompt is too long"),
-        (KEY, {"messages": [{"role": "assistant", "content": "{"}]}, {}, "invalid_request_error", "prefill"),
         (KEY, {}, {"error": Busy("full")}, "rate_limit_error", "full"),
         (KEY, {}, {"error": NotReady("gone"), "error_at": 2}, "overloaded_error", "gone"),
     ],

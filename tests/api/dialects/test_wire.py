@@ -186,7 +186,7 @@ def test_a_damaged_stream_is_a_bad_frame_at_worst(path, data):
 
 def test_tokenize_and_detokenize():
     class WithBegin(ByteText):
-        async def encode(self, text, *, special=False):
+        async def encode(self, text, **_):
             return [256, *await super().encode(text)]
 
     with client(Rig(text=WithBegin())) as http:

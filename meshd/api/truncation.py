@@ -1,0 +1,39 @@
+"""Dropping the oldest turns of a conversation that is too long, as Ollama does. Pure.
+
+Instructions and the last question always stay, and a tool's result goes with its call. Turns go in steps whose places depend only
+on the beginning of the conversation. So the next turns mostly begin alike, and find their prompt cached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from meshd.inference.text.tool_formats import ChatMessage
+
+
+def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:
+    """Ascending indexes at which the conversation may begin, about ``step`` characters apart. The last keeps the least."""
+    question = _last_question(messages)
+    found, size, due, latest = [], 0, step, 0
+    for at, message in enumerate(messages):
+        if message["role"] == "user" or (at > question and message["role"] == "assistant" and "tool_calls" in message):
+            latest = at
+            if size >= due:
+                found.append(at)
+                due = size + step
+        size += len(message["content"]) + len(str(message.get("tool_calls", "")))
+    return sorted({*found, max(question, 0), latest} - {0})
+
+
+def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:
+    """The messages that stay."""
+    question = _last_question(messages)
+    return [
+        message
+        for at, message in enumerate(messages)
+        if at >= cut or at == question or message["role"] in ("system", "developer")
+    ]
+
+
+def _last_question(messages: Sequence[ChatMessage]) -> int:
+    return max((at for at, message in enumerate(messages) if message["role"] == "user"), default=-1)

@@ -1,0 +1,187 @@
+"""What becomes of a conversation on its way into the prompt, in each dialect."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import HARMONY
+from tests.api.dialects.entry import HI, call, saying
+from tests.api.rig import SPEC, Rig, client
+from tests.fakes.chain import FakeChain
+from tests.fakes.text import EOS, ByteText
+
+CHAT, MESSAGES, RESPONSES, OLLAMA = "/v1/chat/completions", "/v1/messages", "/v1/responses", "/api/chat"
+CALLED = {"role": "assistant", "tool_calls": [call("a", {})]}
+USED = {"role": "assistant", "content": [{"type": "tool_use", "id": "a", "name": "weather", "input": {}}]}
+ITEM = {"type": "function_call", "call_id": "a", "name": "weather", "arguments": "{}"}
+
+
+class Recording(ByteText):
+    """Remembers how it was asked."""
+
+    async def chat(self, messages, *more, **options):
+        self.messages = messages
+        return await super().chat(messages, *more, **options)
+
+    async def encode(self, text, *, special=False, limit=None):
+        self.special = special
+        return await super().encode(text, special=special, limit=limit)
+
+    async def infill(self, prefix, suffix, **_):
+        return list(f"{prefix}_{suffix}".encode())
+
+
+def asked(path, body, rig=None):
+    """The answer, and the prompt if there was one."""
+    rig = rig or saying("ok")
+    with client(rig) as http:
+        answer = http.post(path, json={"model": "tiny", "stream": False, **body})
+    return answer, bytes(rig.chain.requests[-1].prompt).decode() if rig.chain.requests else None
+
+
+def recording(said="ok", context=4000, facts=None):
+    text = Recording(facts)
+    return text, Rig(FakeChain((*said.encode(), EOS)), text, replace(SPEC, context=context))
+
+
+def result(*blocks):
+    return {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "a", "content": list(blocks)}]}
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize(
+    ("path", "turns", "kind", "note"),
+    [
+        (CHAT, [CALLED, {"role": "tool", "content": [{"type": "image_url"}]}], "image_url", "[image_url left out"),
+        (MESSAGES, [USED, result({"type": "image", "source": {}})], "image", "[image left out"),
+        (MESSAGES, [USED, result({"type": "tool_reference", "tool_name": "Grep"})], "tool_reference", "tool Grep is"),
+        (MESSAGES, [{"role": "user", "content": [{"type": "hologram"}]}], "hologram", "[hologram left out"),
+        (
+            RESPONSES,
+            [ITEM, {**ITEM, "type": "function_call_output", "output": [{"type": "input_image"}]}],
+            "input_image",
+            "[",
+        ),
+        (RESPONSES, [{"type": "web_search_call"}, *HI], "web_search_call", "assistant: [web_search_call left out"),
+        (
+            OLLAMA,
+            [{"role": "assistant", "content": "So."}, {"role": "tool", "images": ["AA=="]}],
+            "image",
+            "[image left",
+        ),
+    ],
+)
+def test_a_block_that_the_model_cannot_read_becomes_a_note(path, turns, kind, note, stream):
+    body = {"input" if path == RESPONSES else "messages": [*HI, *turns], "stream": stream}
+    answer, prompt = asked(path, body)
+    assert (answer.status_code, answer.headers["x-mesh-ignored"]) == (200, f"content.{kind}")
+    assert note in prompt
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (MESSAGES, {"messages": [{"role": "user", "content": [{"type": "image"}]}]}),
+        (MESSAGES, {"messages": [*HI, USED, result({"type": "a\r\nb"})]}),
+        (RESPONSES, {"input": [{"role": "user", "content": [{"type": "input_file"}]}]}),
+        (OLLAMA, {"messages": [{"role": "user", "images": ["AA=="]}]}),
+    ],
+)
+def test_a_first_question_about_a_picture_and_a_malformed_block_are_refused(path, body):
+    assert asked(path, body)[0].status_code == 400
+
+
+def talk(turns):
+    said = [{"role": role, "content": f"{role} {at} " * 3} for at in range(turns) for role in ("user", "assistant")]
+    return [{"role": "system", "content": "Be brief."}, *said, {"role": "user", "content": "And now?"}]
+
+
+def test_ollama_drops_the_oldest_turns_in_steps():
+    beginnings = set()
+    for turns in range(80, 92):
+        answer, prompt = asked(OLLAMA, {"messages": talk(turns)})
+        assert answer.headers["x-mesh-ignored"] == "messages.oldest"
+        assert prompt.startswith("system: Be brief.\nuser: user ")
+        assert prompt.endswith(f"assistant {turns - 1} \nuser: And now?\nassistant: ")
+        assert 2000 < len(prompt) <= 3500
+        beginnings.add(prompt[:40])
+    assert len(beginnings) <= 2
+    answer, prompt = asked(OLLAMA, {"messages": talk(10)})
+    assert "user 0" in prompt
+    assert "x-mesh-ignored" not in answer.headers
+
+
+def test_a_long_run_of_calls_keeps_its_question_and_no_result_without_its_call():
+    made = {"role": "assistant", "tool_calls": [{"function": {"name": "weather", "arguments": {}}}]}
+    _, prompt = asked(OLLAMA, {"messages": [*HI, *[made, {"role": "tool", "content": "rain " * 50}] * 40]})
+    assert prompt.startswith("user: hi\nassistant: <tool_call>")
+    assert 1 < prompt.count("<tool_call>") == prompt.count("<tool_response>") < 40
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (OLLAMA, {"messages": talk(80), "truncate": False}),
+        (OLLAMA, {"messages": [*talk(3), {"role": "user", "content": "x" * 5000}]}),
+        (CHAT, {"messages": talk(80)}),
+        (MESSAGES, {"messages": talk(80)}),
+    ],
+)
+def test_other_conversations_that_are_too_long_are_refused(path, body):
+    answer, _ = asked(path, body)
+    assert answer.status_code == 400
+    assert "context" in answer.text
+
+
+@pytest.mark.parametrize(
+    ("path", "more", "ending"),
+    [
+        (OLLAMA, {}, "assistant: Once"),
+        (MESSAGES, {}, "assistant: Once"),
+        (CHAT, {"prefill_assistant": True}, "assistant: Once"),
+        (CHAT, {}, "Once\nassistant: "),
+        (OLLAMA, {"format": "json"}, "Once\nassistant: "),
+    ],
+)
+def test_a_last_turn_by_the_assistant_is_continued_where_the_dialect_does_so(path, more, ending):
+    assert asked(path, {"messages": [*HI, {"role": "assistant", "content": "Once"}], **more})[1].endswith(ending)
+
+
+def test_a_continued_answer_has_no_header_of_a_channel():
+    _, rig = recording(" more<|end|>", facts=TemplateFacts(tools=HARMONY))
+    answer, _ = asked(OLLAMA, {"messages": [*HI, {"role": "assistant", "content": "Once"}]}, rig)
+    assert answer.json()["message"]["content"] == " more"
+
+
+@pytest.mark.parametrize("path", ["/v1/completions", "/api/generate"])
+@pytest.mark.parametrize("prefix", ["a[<b", ""])
+def test_a_suffix_asks_for_the_middle(path, prefix):
+    answer, prompt = asked(path, {"prompt": prefix, "suffix": "c"}, recording()[1])
+    assert (answer.status_code, prompt) == (200, f"{prefix}_c")
+
+
+def test_a_text_completion_may_spell_out_control_tokens_and_a_chat_takes_no_suffix():
+    text, rig = recording()
+    asked("/v1/completions", {"prompt": "<|fim_prefix|>"}, rig)
+    assert text.special
+    assert asked(CHAT, {"messages": HI, "suffix": "c"})[0].json()["error"]["param"] == "suffix"
+    assert asked("/v1/completions", {"prompt": [1], "suffix": "c"})[0].json()["error"]["param"] == "suffix"
+
+
+def test_other_spellings_of_a_conversation():
+    text, rig = recording()
+    parts = [{"type": "text", "text": "count 1"}, {"type": "text", "text": "2 more"}]
+    asked(CHAT, {"messages": [{"role": "assistant", "reasoning": "Hm."}, {"role": "user", "content": parts}]}, rig)
+    assert (text.messages[0]["reasoning_content"], text.messages[1]["content"]) == ("Hm.", "count 12 more")
+    tools = [{"function": {"name": "now", "parameters": {"type": "", "properties": None}}}]
+    assert "user: hi" in asked(OLLAMA, {"messages": [{"role": "User", "content": "hi"}], "tools": tools})[1]
+    refusal = {"role": "assistant", "content": [{"type": "refusal", "refusal": "No."}]}
+    assert "assistant: No." in asked(RESPONSES, {"input": [*HI, refusal, *HI]})[1]
+
+
+def test_damaged_arguments_do_not_look_like_none():
+    rig = saying('<tool_call>{"name": "weather", "arguments": {"city": "K"x"}}')
+    answer, _ = asked(MESSAGES, {"messages": HI, "tools": [{"name": "weather"}]}, rig)
+    assert "city" in json.dumps(answer.json()["content"][0]["input"])
