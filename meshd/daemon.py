@@ -27,7 +27,10 @@ from meshd.eventlog import EventLog, LineFormatter, takes
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
 from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.list_editor import ListEditor
+from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.residency import ResidencyService
+from meshd.hosting.stock import Stock
 from meshd.identity import mesh_key, node_key
 from meshd.identity.block_list import BlockList
 from meshd.identity.mesh_key import KeyRing
@@ -41,13 +44,17 @@ from meshd.metrics.instruments import Instruments
 from meshd.models.store import ModelStore
 from meshd.node.invites import InviteApi
 from meshd.node.listen import ReadKeyWatch, Sockets, bound
+from meshd.node.model_routes import ModelRoutes
 from meshd.node.network import BLOCKED, Network
+from meshd.node.room_models import RoomModels
 from meshd.node.status import ThisNode
 from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
+from meshd.room_list.service import ListService
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.memory import remember_routes
 from meshd.routing.service import RouteShareService
+from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import NodeId
 
 TRIM_S: Final = 2.0
@@ -179,7 +186,32 @@ class Daemon:
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
-        self.app = App(self.node, more_routes=self.invite_api.routes(), stored=self.store.names)
+        self.room_list = ListService(*common, state=config.state, epoch=identity.epoch)
+        stock, fetcher = Stock(self.store), Fetcher(*common, self.store)
+        follower = self.follower = ListFollower(
+            roster,
+            log,
+            nursery,
+            config=config,
+            hosts=self.hosts,
+            room=self.room_list,
+            stock=stock,
+            fetcher=fetcher,
+            engines=self.engines,
+        )
+        editor = ListEditor(
+            roster,
+            nursery,
+            config=config,
+            hosts=self.hosts,
+            room=self.room_list,
+            follower=follower,
+            stock=stock,
+            fetcher=fetcher,
+        )
+        models = RoomModels(self.node, self.room_list, follower, editor, config=config)
+        routes = [*self.invite_api.routes(), *ModelRoutes(self.hosts, follower, editor, models).routes()]
+        self.app = App(self.node, more_routes=routes, on_demand=models)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)
 
@@ -194,6 +226,7 @@ class Daemon:
             "http": partial(forward.take_over, self.app),
             "engine": self.engines.serve,
             "invite": self.invites.serve,
+            "list": self.room_list.serve,
         }
 
     def _use_keys(self) -> None:
@@ -214,6 +247,8 @@ class Daemon:
         await nursery.start(self.server.run)
         self.node.start(nursery, self.app)
         self.hosts.start()
+        await nursery.start(self.follower.run)
+        nursery.start_soon(self.room_list.run)
         nursery.start_soon(self.residency.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)
         nursery.start_soon(self.read_key.run)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from email.utils import formatdate
@@ -43,15 +43,13 @@ from meshd.api.message import (
     json_response,
     with_headers,
 )
-from meshd.api.model_cards import ModelCard
-from meshd.api.node import ApiModel, ApiNode
+from meshd.api.model_cards import ModelCard, with_known
+from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
 from meshd.errors import (
-    CallerError,
-    MeshdError,
     MethodNotAllowed,
     ModelNotFound,
     NoOtherEntry,
@@ -67,15 +65,12 @@ _Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Res
 MAX_REQUESTS = 256
 MAX_EVENT_STREAMS = 32
 LOOK_S = 0.25
-_NAME_CHARS = 500
-_STORE_S = 1.0
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 _ABSENT = {  # paths that apps try; the nearest route would mislead them
     **dict.fromkeys(("/api/embed", "/api/embeddings", "/v1/embeddings"), "a room computes no embeddings"),
-    "/api/pull": "fetch models with 'meshd pull'",
 }
 
 
@@ -102,7 +97,7 @@ class WrongMethod(MethodNotAllowed):
 
 
 class App:
-    """The application that `HttpServer` serves. ``stored`` returns the names of the downloaded models, and may block."""
+    """The application that `HttpServer` serves. ``on_demand`` has the models that no node serves until they are asked for."""
 
     def __init__(
         self,
@@ -110,15 +105,14 @@ class App:
         guards: Guards | None = None,
         *,
         more_routes: Iterable[Route] = (),
-        stored: Callable[[], Iterable[str]] | None = None,
+        on_demand: OnDemand | None = None,
     ) -> None:
-        self._node, self._stored = node, stored
-        self._store_reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
+        self._node, self._on_demand = node, on_demand
         self.guards = guards or Guards()
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._intake = Intake()
-        self._room = RoomDocument(node, lambda: self.in_flight)
+        self._room = RoomDocument(node, lambda: self.in_flight, on_demand)
         self._assets = assets()
         self._created = int(time.time())
         self._routes: dict[str, dict[str, Route]] = {}
@@ -174,8 +168,6 @@ class App:
             Route("POST", "/lm-head", infer, self._lm_head, body_bytes=wire),
             Route("POST", "/admin/drain", admin, self._drain),
             Route("POST", "/admin/resume", admin, self._resume),
-            Route("POST", "/admin/load", admin, self._load),
-            Route("POST", "/admin/unload", admin, self._unload),
             Route("POST", "/admin/stop", admin, self._stop),
         ]
 
@@ -196,7 +188,7 @@ class App:
 
         async def answer(request: Request, writer: Writer) -> Response | None:
             known = replace(request, path=path, tenant=caller.tenant, right=caller.right, proven=caller.proven)
-            return await self._handle(route, known, writer)
+            return await self._run(route, known, writer)
 
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
@@ -213,24 +205,6 @@ class App:
     async def _run(self, route: Route, request: Request, writer: Writer) -> Response | None:
         async with self._intake.admitted(request) if route.body_bytes is None else nullcontext():
             return await route.handler(request, writer)
-
-    async def _handle(self, route: Route, request: Request, writer: Writer) -> Response | None:
-        """Run a route's handler. The 404 for a model that is only downloaded names the command that serves it."""
-        try:
-            return await self._run(route, request, writer)
-        except NotServed as error:
-            if (name := await self._downloaded(error.model)) is None:
-                raise
-            text = f"no running node serves the model {error.model!r}; `meshd run {name}` on this node serves it"
-            raise ModelNotFound(text, param="model") from None
-
-    async def _downloaded(self, model: str) -> str | None:
-        """Return the stored name of a model that no node has been told to serve. None too if the disk is slow or fails."""
-        if self._stored is not None and find_model(model, self._names()) is None:
-            with trio.move_on_after(_STORE_S), suppress(MeshdError):
-                names = await trio.to_thread.run_sync(self._stored, abandon_on_cancel=True, limiter=self._store_reader)
-                return find_model(model, names)
-        return None
 
     def _canonical(self, path: str) -> str:
         """Return the path that a client means whose base URL has a slash or a ``/v1`` too many or too few, else ``path``."""
@@ -291,8 +265,9 @@ class App:
             keep_s = read_keep_alive(fields, strict=False)
 
             async def answer(way_out: Writer) -> Response | None:
+                woken = await self._wake(model, None if limit_s is None else limit_s - request.waited_s)
                 while True:
-                    asked, meant = request.later(trio.current_time() - began), self._meant(model)
+                    asked, meant = request.later(trio.current_time() - began), self._meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
                     if (local := self._local(meant)) and (own := owner(local)):
                         read, ignored = read_parameters(fields, dialect, own.text.template)
@@ -323,6 +298,9 @@ class App:
                 )
 
         return handler
+
+    async def _wake(self, model: str, deadline_s: float | None) -> str:
+        return await self._on_demand.wake(model, deadline_s) if self._on_demand else model
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
         """Forward the request: this node has no tokenizer, or serves another model."""
@@ -414,15 +392,18 @@ class App:
             if isinstance(translation, Translation):
                 return await service.answer(self._dispatch, translation, request, writer)
             if keep_s is None or request.right is Right.ADMIN:
-                return json_response(translation | await self._preload(self._meant(model), keep_s, request.tenant))
+                return json_response(translation | await self._preload(model, keep_s, request.tenant))
             if keep_s:
-                await self._preload(self._meant(model), None, request.tenant)
+                await self._preload(model, None, request.tenant)
             return json_response(translation, headers=(_KEEP_ALIVE_IGNORED,))
 
         return handler
 
     async def _preload(self, model: str, keep_s: float | None, tenant: str) -> Json:
         """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
+        if keep_s == 0 and not self._local(self._meant(model)) and not (await self._card(model)).hive.whole:
+            return {"done_reason": "unload"}
+        model = self._meant(model if keep_s == 0 else await self._wake(model, None))
         self._digest_of(model)  # raises unless the model is served
         local = self._local(model)
         if local is not None and (keep_s != 0 or self._named(model)[0].whole):
@@ -432,35 +413,41 @@ class App:
         return {"done_reason": "unload"} if keep_s == 0 else {}
 
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
-        return await self._handle(self._find(request), request, writer)
+        return await self._run(self._find(request), request, writer)
 
     async def _ollama_tags(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.tag() for card in self._cards().values()]})
+        return json_response({"models": [card.tag() for card in await self._cards()]})
 
     async def _ollama_ps(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.running() for card in self._cards().values() if card.hive.whole]})
+        return json_response({"models": [card.running() for card in self._served_cards() if card.hive.whole]})
 
     async def _ollama_show(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
-        model = model_json(self._offered(), fields.text("model") or fields.text("name"))
-        return json_response(self._cards()[model["digest"]].shown())
+        return json_response((await self._card(fields.text("model") or fields.text("name"))).shown())
 
     async def _ollama_version(self, _request: Request, _writer: Writer) -> Response:
         return json_response({"version": ollama.API_VERSION, "meshd": self._first.facts().version})
 
-    def _offered(self) -> list[views.Hive]:
-        """Return the models that are loaded, or that a request would load."""
-        return [hive for hive in self._hives() if hive.whole or hive.idle]
-
-    def _cards(self) -> dict[str, ModelCard]:
-        """Return the offered models by digest."""
-        cards = {hive.digest: ModelCard(hive, self._created) for hive in self._offered()}
+    def _served_cards(self) -> list[ModelCard]:
+        """Return the models that nodes offer, and that are loaded or that a request would load."""
+        cards = {hive.digest: ModelCard(hive, self._created) for hive in self._hives() if hive.whole or hive.idle}
         for local in self._node.models():
             if (spec := local.spec()) and (card := cards.get(spec.digest)):
                 facts, thinks = local.facts(), (text := local.text()) is not None and text.template.thinks
                 expires = time.time() + max(facts.expires_s, 0.0)
                 cards[spec.digest] = ModelCard(card.hive, card.created, spec, facts.quantisation, thinks, expires)
-        return cards
+        return list(cards.values())
+
+    async def _cards(self) -> list[ModelCard]:
+        """Return all that apps may ask for, the loaded models first."""
+        known = await self._on_demand.known() if self._on_demand else ()
+        return sorted(with_known(self._served_cards(), known, self._created), key=lambda card: not card.hive.whole)
+
+    async def _card(self, name: str) -> ModelCard:
+        """Raises ModelNotFound."""
+        cards = await self._cards()
+        meant = model_json([card.hive for card in cards], name)["id"]
+        return next(card for card in cards if card.hive.model == meant)
 
     # --- the room -----------------------------------------------------------------------------------------------------
 
@@ -525,16 +512,17 @@ class App:
         return json_response(self._node.routing(self._meant(request.query.get("model", "")) or None))
 
     async def _models(self, _request: Request, _writer: Writer) -> Response:
-        listed, cards = models_json([hive for hive in self._hives() if hive.whole]), self._cards()
-        models = [model | cards[model["digest"]].v1_fields() for model in listed["data"]]
+        cards = await self._cards()
+        listed = models_json([card.hive for card in cards])
+        models = [model | card.v1_fields() for model, card in zip(listed["data"], cards, strict=True)]
         return json_response(listed | {"data": models, "has_more": False})
 
     async def _one_model(self, request: Request, _writer: Writer) -> Response:
         name = request.path.removeprefix(_MODEL_PATH)
         if not is_model_name(name):
             raise ModelNotFound(f"{name[:200]!r} is not a model's name", param="model")
-        model = model_json(self._offered(), name)
-        return json_response(model | self._cards()[model["digest"]].v1_fields())
+        card = await self._card(name)
+        return json_response(models_json([card.hive])["data"][0] | card.v1_fields())
 
     def _view(self, digest: str) -> views.View:
         return views.view_of(self._node.models(), digest)
@@ -567,12 +555,6 @@ class App:
         await self._node.resume()
         return json_response({"state": self._first.facts().state})
 
-    async def _load(self, request: Request, _writer: Writer) -> Response:
-        return json_response({"model": await self._node.load(_model_in(request))})
-
-    async def _unload(self, request: Request, _writer: Writer) -> Response:
-        return json_response({"model": await self._node.unload(_model_in(request))})
-
     async def _stop(self, request: Request, _writer: Writer) -> Response:
         _no_body(request)
         self._node.stop()
@@ -601,12 +583,6 @@ async def _caller(request: Request, _writer: Writer) -> Response:
 
 async def _preflight(allowed: Headers, _request: Request, _writer: Writer) -> Response:
     return Response(200, headers=allowed)
-
-
-def _model_in(request: Request) -> str:
-    if not 0 < len(model := read_json(request.body).text("model").strip()) <= _NAME_CHARS:
-        raise CallerError('model must be a name, as in {"model": "smollm2-135m"}', param="model")
-    return model
 
 
 def _no_body(request: Request) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.api.dialects.ollama import timestamp
 from meshd.api.views import Hive
-from meshd.dtypes import file_format
+from meshd.dtypes import DTYPES, file_format
 from meshd.models.names import HUB_NAMES, quantisation_in
-from meshd.vocabulary import ModelSpec
+from meshd.room_list.messages import KnownModel
+from meshd.vocabulary import LayerRange, ModelSpec
 
 _FAMILY: Final = (
     "mesh"  # clients use the architecture's name as a key into model_info; a spec does not have the real one
@@ -20,7 +22,7 @@ _NEVER: Final = 7_258_118_400  # the year 2200
 
 @dataclass(frozen=True, slots=True)
 class ModelCard:
-    """``created``: this node's start, in Unix seconds. The other facts are known only of this node's own models."""
+    """``created``: this node's start, in Unix seconds. ``known`` stands in for the facts of this node's own models."""
 
     hive: Hive
     created: int
@@ -28,6 +30,11 @@ class ModelCard:
     quantisation: str | None = None
     thinks: bool = False
     expires: float = math.inf  # in Unix seconds
+    known: KnownModel | None = None
+
+    @property
+    def _context(self) -> int | None:
+        return self.spec.context if self.spec else self.known.context if self.known else None
 
     def v1_fields(self) -> dict[str, Any]:
         """What ``/v1/models`` has beside the model's identity. Clients look for the context under several names."""
@@ -35,7 +42,7 @@ class ModelCard:
         return {
             "created": self.created,
             "aliases": [HUB_NAMES[name]] if name in HUB_NAMES else [],
-            **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self.spec and self.spec.context),
+            **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self._context),
             "type": "model",
             "display_name": name,
             "created_at": timestamp(self.created),
@@ -47,7 +54,11 @@ class ModelCard:
             "name": self.hive.model,
             "model": self.hive.model,
             "modified_at": timestamp(self.created),
-            "size": self.spec.weight_bytes(self.spec.whole) if self.spec else 0,
+            "size": self.spec.weight_bytes(self.spec.whole)
+            if self.spec
+            else self.known.size_bytes
+            if self.known
+            else 0,
             "digest": self.hive.digest,
             "details": self._details(),
         }
@@ -57,15 +68,16 @@ class ModelCard:
         return self.tag() | {
             "expires_at": timestamp(min(self.expires, _NEVER)),
             "size_vram": 0,
-            "context_length": self.spec and self.spec.context,
+            "context_length": self._context,
         }
 
     def shown(self) -> dict[str, Any]:
         """``POST /api/show``."""
         sizes = {"block_count": self.hive.num_layers}
+        if self._context:
+            sizes["context_length"] = self._context
         if spec := self.spec:
             sizes |= {
-                "context_length": spec.context,
                 "embedding_length": spec.hidden_size,
                 "vocab_size": spec.vocab_size,
             }
@@ -79,12 +91,30 @@ class ModelCard:
         }
 
     def _details(self) -> dict[str, Any]:
-        dtype = self.spec.dtype if self.spec else ""
+        dtype = self.spec.dtype if self.spec else self.known.dtype if self.known else ""
         return {
             "parent_model": "",
-            "format": dtype and file_format(dtype),
+            "format": file_format(dtype) if self.spec or dtype in DTYPES else "",
             "family": _FAMILY,
             "families": [_FAMILY],
             "parameter_size": "",
             "quantization_level": self.quantisation or quantisation_in(self.hive.model) or dtype.upper(),
         }
+
+
+def with_known(served: Sequence[ModelCard], known: Sequence[KnownModel], created: int) -> list[ModelCard]:
+    """The cards of the served models, and one for each further name that a request would load."""
+    cards = {card.hive.digest: card for card in served}
+    meanings = {each.name: each.digest for each in known}
+    found = {
+        (card.hive.model, digest): card
+        for digest, card in cards.items()
+        if meanings.get(card.hive.model, digest) == digest
+    }
+    for each in known:
+        gap = (LayerRange(0, max(each.num_layers, 1)),)
+        unserved = ModelCard(Hive(each.name, each.digest, each.num_layers, (), (), (), gap, idle=True), created)
+        card = cards.get(each.digest, unserved)
+        hive, quantisation = replace(card.hive, model=each.name), card.quantisation or each.quantisation
+        found[each.name, each.digest] = replace(card, hive=hive, quantisation=quantisation, known=each)
+    return list(found.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -17,6 +17,7 @@ from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
 from meshd.inference.text.text import Text
+from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import Health, ModelSpec, NodeId
 
 
@@ -48,6 +49,8 @@ class NodeFacts:
     expires_s: float = math.inf  # until the model's keep-alive is over
     pull: tuple[str, float] | None = None  # the stage and progress of a pull from the model's source
     partner: NodeId | None = None  # in tensor parallelism
+    # For a digest on the room's list: why nodes take no part in it, by their names. None for other digests.
+    left_out: Callable[[str], Mapping[str, str] | None] = field(default=lambda _digest: None, compare=False)
 
 
 class Forwarder(Protocol):
@@ -95,6 +98,23 @@ class ApiModel(Protocol):
         ...
 
 
+class OnDemand(Protocol):
+    """The models that are on the room's list, or pulled, whether a node serves them now or not."""
+
+    async def known(self) -> Sequence[KnownModel]: ...
+
+    def rows(self) -> list[dict[str, Any]]:
+        """The models of ``GET /mesh/models``."""
+        ...
+
+    async def wake(self, model: str, deadline_s: float | None) -> str:
+        """If ``model`` means one of them, have it served, wait for that, and return the name or digest that it is served under.
+
+        Any other ``model`` is returned as it is. Raises DeadlineExceeded, NotReady, Conflict.
+        """
+        ...
+
+
 class ApiNode(Protocol):
     """The node as the API sees it; `node.status.ThisNode` implements it."""
 
@@ -108,14 +128,6 @@ class ApiNode(Protocol):
 
     def routing(self, model: str | None) -> Mapping[str, Any]:
         """The body of ``/v1/routing``."""
-        ...
-
-    async def load(self, model: str) -> str:
-        """Begin to serve a model, and return its name. Raises CallerError."""
-        ...
-
-    async def unload(self, model: str) -> str:
-        """Stop serving a model, and return its name. Raises ModelNotFound."""
         ...
 
     def stop(self) -> None:

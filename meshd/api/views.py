@@ -17,7 +17,7 @@ from typing import Any, Final
 import trio
 
 from meshd.api.message import dump_json
-from meshd.api.node import ApiModel, ApiNode, NodeFacts
+from meshd.api.node import ApiModel, ApiNode, NodeFacts, OnDemand
 from meshd.directory import Directory, Member
 from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents
@@ -189,7 +189,7 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
     hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
     present = _present(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
-    counted = {member.node_id for member in hive.holders}
+    counted, left_out = {member.node_id for member in hive.holders}, facts.left_out(hive.digest)
 
     def name(member: Member) -> str:
         return directory.label(member.node_id)
@@ -225,6 +225,8 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
             and member.node_id not in counted
             and (member.admitted is not True or member.incompatible is not None)
         ],
+        "listed": left_out is not None,
+        "left_out": [{"name": node, "reason": reason} for node, reason in (left_out or {}).items()],
         "entries": [name(member) for member in serving if member.advert.entry and not member.advert.draining],
         "others": _others(present, hive.digest),
     }
@@ -462,13 +464,13 @@ EVENTS: Final = 60
 class RoomDocument:
     """Builds the room document and caches it briefly."""
 
-    def __init__(self, node: ApiNode, in_flight: Callable[[], int]) -> None:
-        self._node = node
+    def __init__(self, node: ApiNode, in_flight: Callable[[], int], on_demand: OnDemand | None = None) -> None:
+        self._node, self._on_demand = node, on_demand
         self._in_flight = in_flight
         self._made: dict[tuple[str, bool], tuple[float, bytes]] = {}
 
     def body(self, digest: str = "", *, events: bool) -> bytes:
-        """JSON: ``t, status, peers, hive, other_hives, routing, findings, what_if`` and, if asked for, the latest ``events``."""
+        """JSON: ``t, status, peers, hive, other_hives, room_models, routing, findings, what_if``, and the ``events``."""
         now = trio.current_time()
         self._made = {key: made for key, made in self._made.items() if now - made[0] < FRESH_S}
         if (digest, events) not in self._made:
@@ -481,13 +483,15 @@ class RoomDocument:
         status, hive = status_json(models, self._in_flight()), hive_json(*view_of(models, digest), digest)
         peers, routing = peers_json(members_of(models, hive["digest"] or "")), node.routing(None)
         others = [hive_json(*view_of(models, other["digest"]), other["digest"]) for other in hive["others"]]
-        documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others)
+        listed = self._on_demand.rows() if self._on_demand else []
+        documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others, listed=listed)
         return {
             "t": t,
             "status": status,
             "peers": peers,
             "hive": hive,
             "other_hives": others,
+            "room_models": listed,
             "routing": routing,
             "findings": [finding.json() for finding in diagnose(documents)],
             "what_if": hangs_on(documents),

@@ -55,6 +55,7 @@ def doctor(
         probes=probes(peers["peers"], peers["self"]) if probe else (),
         t=document.get("t", 0.0),
         others=document.get("other_hives", ()),
+        listed=document.get("room_models", ()),
     )
     found = diagnose(documents)
     if as_json:

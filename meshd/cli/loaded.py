@@ -18,7 +18,7 @@ from meshd.cli.models import ModelsDir, document_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
-from meshd.errors import LocalError, MeshdError, ModelNotFound, NotReady, UsageError
+from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.models.names import find_model, short_name
 from meshd.vocabulary import MB
@@ -69,13 +69,24 @@ def hive_of(room: Client, name: str) -> Document | None:
     return hive if hive["model"] == name else None
 
 
-def order(room: Client, action: str, **body: str) -> None:
+def listed_in(room: Client) -> dict[str, Document] | None:
+    """The room's list by name; None if the node is older than the list."""
+    try:
+        return {row["name"]: row for row in room.get("/mesh/models")["models"]}
+    except RequestFailed as error:
+        if error.http_status != NotFound.status:
+            raise
+    return None
+
+
+def order(client: Client, action: str, **body: str | bool) -> Document:
     """POST ``/admin/ACTION``. Raises LocalError for a node that is older than the endpoint."""
-    if "models" not in room.get("/status"):
+    if "models" not in client.get("/status"):
         raise LocalError(
             f"this node is an older meshd, which cannot {action} on request: run `meshd stop` on its device"
         )
-    room.post(f"/admin/{action}", body)
+    answer: Document = client.post(f"/admin/{action}", body)
+    return answer
 
 
 def _kept(folder: Path) -> dict[str, bool]:
@@ -94,8 +105,20 @@ def _keep(folder: Path, names: Mapping[str, bool]) -> None:
     kept_models.write(folder, names)
 
 
+def returning(folder: Path) -> list[str]:
+    """The models of the room's list that the folder's node loads at its start, as far as it knows the list."""
+    from meshd.room_list import service
+
+    try:
+        saved = service.read(folder)
+    except StateError:  # the node takes it from the others
+        return []
+    asked = [record for record in saved.records if record.listed and record.asked]
+    return [record.model.name for record in asked if saved.own.stopped.get(record.model.name) != record.asked]
+
+
 def _no_node(folder: Path) -> str:
-    kept = ", ".join(_kept(folder))
+    kept = ", ".join([*_kept(folder), *returning(folder)])
     return f"{_NO_NODE}: `meshd run MODEL` starts one" + (f", and brings back {kept}" if kept else "")
 
 
@@ -122,6 +145,14 @@ def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any
                 }
             )
         return rows
+
+
+def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:
+    room = reach(foreign_urls(url, state), state_dir(state))
+    if room is None:
+        return {}
+    with room:
+        return listed_in(room) or {}
 
 
 def ps(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
@@ -160,6 +191,9 @@ def list_models(
     for row in _loaded(url, state):
         elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
         rows.setdefault(row["model"], elsewhere)["room"] = row["room"]
+    for name, listed in _listed(url, state).items():
+        row = rows.setdefault(name, {"name": name, "digest": listed["digest"], "dtype": None, "bytes": 0, "path": None})
+        row["room"] = (listed["state"] != "failed" and row.get("room")) or listed["state"]
     show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
 
 
@@ -195,6 +229,9 @@ def _models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> Renderabl
 
 def stop(
     model: Annotated[str | None, typer.Argument(help="A name as `meshd ps` shows it.")] = None,
+    in_room: Annotated[
+        bool, typer.Option("--room", help="Take the model off the room's list: all nodes unload it.")
+    ] = False,
     url: NodeUrl = None,
     state: StateDir = None,
 ) -> None:
@@ -202,22 +239,32 @@ def stop(
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
+    if model is None and in_room:
+        raise UsageError("--room takes a model off the room's list: give its name, as in `meshd stop MODEL --room`")
     if model is None and not foreign:
         typer.echo(_end_node(folder))
         return
     room = reach(foreign, folder)
     if room is None:
-        typer.echo(_forget(folder, model or ""))
+        typer.echo(_forget(folder, model or "", in_room=in_room))
         return
     with room:
         if model is None:
             order(room, "stop")
             typer.echo(f"the node at {foreign[0]} is stopping")
             return
+        listed = listed_in(room)
+        if in_room:
+            _unlist(room, model, listed)
+            return
         status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
+        meant = find_model(name, listed or ())
+        everywhere = meant and f"`meshd stop {meant} --room` takes it off the room's list"
         own = own_model(status, name)
         others = [peer for peer in present(peers) if peer is not peers["self"]]
         elsewhere = ", ".join(peer["name"] for peer in others if own_model(peer, own["model"] if own else name))
+        if own is None and everywhere:
+            raise LocalError(f"{model[:200]!r} is not loaded on this node; {everywhere}")
         if own is None and elsewhere:
             raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
         if own is None:
@@ -228,7 +275,18 @@ def stop(
         order(room, "unload", model=own["model"])
     typer.echo(f"unloaded {own['model']}")
     if elsewhere:
-        typer.echo(f"it still runs on {elsewhere}, so `meshd ps` lists it; stop it there too", err=True)
+        typer.echo(
+            f"it still runs on {elsewhere}, so `meshd ps` lists it; {everywhere or 'stop it there too'}", err=True
+        )
+
+
+def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> None:
+    if listed is None:
+        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
+    done = order(room, "unload", model=model, room=True)
+    typer.echo(f"took {done['model']} off the room's list")
+    if done["unreached"]:
+        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
 
 
 def _end_node(folder: Path) -> str:
@@ -236,11 +294,18 @@ def _end_node(folder: Path) -> str:
         return _no_node(folder)
     kept = ", ".join(_kept(folder))
     _keep(folder, {})
-    return "stopped this device's node" + (f", and unloaded {kept}" if kept else "")
+    listed = ", ".join(returning(folder))
+    stays = f"; {listed} will return with it, from the room's list" if listed else ""
+    return "stopped this device's node" + (f", and unloaded {kept}" if kept else "") + stays
 
 
-def _forget(folder: Path, model: str) -> str:
+def _forget(folder: Path, model: str, *, in_room: bool) -> str:
     """Unload a model while no node runs: it does not return."""
+    from meshd.room_list import service
+
+    if name := service.stop_offline(folder, model.partition(",")[0], in_room=in_room):
+        spreads = ", and tell the other nodes" if in_room else ""
+        return f"{_NO_NODE}; its next start will not load {name}{spreads}"
     kept = _kept(folder)
     name = find_model(model.partition(",")[0], [given.partition(",")[0] for given in kept])
     if name is None:

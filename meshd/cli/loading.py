@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.doctor.finding import span
@@ -13,6 +13,7 @@ from meshd.models.names import find_model
 Document = Mapping[str, Any]
 
 ELECTION_S: Final = 15.0  # several rounds of claims
+REPORTS_S: Final = 8.0  # until all nodes have said whether they take part
 STALL_S: Final = 900.0  # one layer of a large model from a memory card
 DOWNLOAD_S: Final = 24 * 3600.0  # the node's own download fails by itself when it stalls
 
@@ -62,7 +63,7 @@ class Waiting:
 def waiting_for(own: Document, hive: Document | None) -> Waiting | None:
     """None once the model answers. ``own``: its entry in ``/status``. ``hive``: its coverage, once the node knows the model."""
     name, reason = own["model"], own.get("reason") or ""
-    stalled = f"{name} has not advanced for {STALL_S / 60:g} minutes: `meshd doctor` looks for the cause"
+    stalled = _stalled(name)
     if hive is not None and hive["status"].startswith("healthy"):
         return None
     coming, gaps = (arriving(hive), absent(hive)) if hive else ([], [])
@@ -83,3 +84,26 @@ def waiting_for(own: Document, hive: Document | None) -> Waiting | None:
     if own["state"] == "draining":
         cure = "`meshd resume` lets this node work again"
     return Waiting("starting", None, ELECTION_S, f"{missing}: {cure}")
+
+
+def waiting_for_listed(row: Document, own: Document | None, hive: Document | None) -> Waiting | None:
+    """Like `waiting_for`, for a model of ``/mesh/models``. This node may take no part in it, or still serve its predecessor."""
+    name = row["name"]
+    if row["state"] == "ready":
+        return None
+    if row["state"] == "failed":
+        stays = f". It stays on the room's list until `meshd stop {name} --room`" if row["digest"] else ""
+        error = f"{name} cannot be loaded: {row['reason']}{stays}"
+        return Waiting("starting", None, REPORTS_S if row["digest"] else 0.0, error)
+    percent = min(round(100 * row.get("progress", 0.0)), 99)
+    if row["digest"] is None or row.get("reason"):
+        return Waiting(row.get("reason") or row["stage"], percent or None, DOWNLOAD_S, f"{name} is still being fetched")
+    untaken = own and hive and own["digest"] == row["digest"] and own["state"] == "observer" and not hive["loading"]
+    if own and untaken and (waiting := waiting_for(own, hive)) is not None:
+        others = "".join(f". {node['name']} takes no part: {node['reason']}" for node in row["left_out"])
+        return replace(waiting, patience_s=max(waiting.patience_s, 2 * ELECTION_S), error=waiting.error + others)
+    return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(name))
+
+
+def _stalled(name: str) -> str:
+    return f"{name} has not advanced for {STALL_S / 60:g} minutes: `meshd doctor` looks for the cause"

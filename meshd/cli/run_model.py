@@ -9,9 +9,8 @@ import os
 import re
 import select
 import sys
-import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from functools import partial
@@ -22,6 +21,7 @@ import typer
 
 from meshd import user_text
 from meshd.cli import ask, background, models
+from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
     Means,
     ModelChoice,
@@ -35,7 +35,6 @@ from meshd.cli.common import (
     Json,
     NodeUrl,
     StateDir,
-    bars,
     connect_with_fallbacks,
     plain_table,
     show,
@@ -45,21 +44,20 @@ from meshd.cli.common import (
     typed,
 )
 from meshd.cli.install import add_engine
-from meshd.cli.loaded import foreign_urls, hive_of, order, reach
-from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of, waiting_for
+from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
+from meshd.cli.loading import Document, present, room_models
 from meshd.client import Client, NoEntry
 from meshd.dtypes import DTYPES, SAFETENSORS
-from meshd.errors import DoesNotFit, LocalError, MeshdError, UsageError
+from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import find_model, without_host
+from meshd.models.names import ascii_name, find_model, without_host
 from meshd.vocabulary import MB, is_model_name
 
 DISCOVERY_S: Final = 4.0
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
-_IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
 _MAX_TOKENS: Final = 2048  # leaves room for reasoning
 
 
@@ -74,6 +72,7 @@ def run(
     system: ask.System = None,
     seed: ask.Seed = None,
     show_route: ask.ShowRoute = False,
+    here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
     join: Annotated[
         str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
     ] = None,
@@ -83,7 +82,8 @@ def run(
 ) -> None:
     """Chat with a model, or ask it one question. Without arguments: the models that fit.
 
-    It downloads the model and starts this device's node if need be. The node stays in the background until `meshd stop`.
+    It puts the model on the room's list, so all devices share its layers. It downloads the model and starts this device's
+    node if need be. The node stays in the background until `meshd stop`.
     One argument with a space is a question for the room's model."""
     name, asked = _arguments(model, question or [])
     if as_json and (name is not None or asked):
@@ -96,7 +96,7 @@ def run(
         if name and name.isdigit():
             name = _numbered(launch.choices()).get(name, name)
         try:
-            room, name = launch.serve(name)
+            room, name = launch.serve(name, here=here)
         except UsageError as error:
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
@@ -149,6 +149,11 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str
 
 def _is_path(text: str) -> bool:
     return bool(re.match(r"(~|\.{1,2}|[A-Za-z]:)[/\\]|/.*\.gguf$", text)) or os.path.exists(text)  # noqa: PTH110  never raises
+
+
+def _is_model_here(text: str) -> bool:
+    """Whether a GGUF file or a model's folder is meant, although the text could be a model's name too."""
+    return os.path.isfile(text if text.lower().endswith(".gguf") else f"{text}/config.json")  # noqa: PTH113  never raises
 
 
 def _has_input() -> bool:
@@ -227,14 +232,14 @@ class Launch:
         stored = [(spec.name, -(-spec.weight_bytes(spec.whole) // MB), DTYPES[spec.dtype].engine) for spec in specs]
         return choices(self.means(), room_models(self._peers()), stored)
 
-    def serve(self, given: str | None) -> tuple[Client, str]:
+    def serve(self, given: str | None, *, here: bool) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
         settings, running = self._settings, self._room is not None
         if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
             self._start()  # first, because the room may have the model
         try:
             self._meet_room()
-            wanted = self._obtain(self._default() if given is None else given)
+            wanted, digest = self._obtain(self._default() if given is None else given)
         except (MeshdError, KeyboardInterrupt):
             if not running and self._room is not None:
                 background.stop(self._folder)
@@ -243,10 +248,8 @@ class Launch:
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
             _note(f"its log: {self._folder / background.LOG_FILE}")
-        if self._foreign and (hive := hive_of(room, wanted)) and hive["status"].startswith("healthy"):
-            return room, wanted  # so a key that may only ask is enough
         try:
-            return room, _load(room, wanted, keep=given is not None)
+            return room, bring_up(room, wanted, digest, here=here, named=given is not None)
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
@@ -268,31 +271,42 @@ class Launch:
         from meshd.hosting import kept_models
 
         known = [*room_models(self._peers()), *self._settings.models, *kept_models.read(self._settings)]
+        known += returning(self._folder) if self._room is None else listed_in(self._room) or ()
         name = known[0] if known else _first(self.choices())
         _note(f"asking {name}")
         return name
 
-    def _obtain(self, given: str) -> str:
-        """Return what the node is to load. Pulls a model that neither the room nor this device has."""
+    def _pulled_elsewhere(self, name: str) -> str | None:
+        """The room's name for a model that no node serves, but one has on its disk."""
+        if self._room is None or (listed := listed_in(self._room)) is None:
+            return None
+        known = [model["id"] for model in self._room.get("/v1/models")["data"]]
+        return find_model(name, [each for each in known if listed.get(each, {}).get("state") != "failed"])
+
+    def _obtain(self, given: str) -> tuple[str, str]:
+        """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
         from meshd.models.sources import recognise
 
         if is_hash_model(given):
             parse_hash_model(given)
-            return given
+            return given, ""
         base, at, dtype = given.rpartition("@")
         base, suffix = (base, at + dtype.lower()) if at and dtype.lower() in SAFETENSORS else (given, "")
         served = room_models(self._peers())
-        named = is_model_name(without_host(base)) and not os.path.exists(f"{base}/config.json")  # noqa: PTH110  never raises
+        named = is_model_name(ascii_name(without_host(base))) and not _is_model_here(base)
         if named and (name := find_model(base + suffix, served)):
-            return name
+            return name, ""
         means = self.means()
         if self._foreign:
             if not named:
                 raise UsageError(
                     f"the node at {self._foreign[0]} takes a model's name: run `meshd pull` for files on its device"
                 )
-            return without_host(base) + suffix
+            return without_host(base) + suffix, ""
         model = self._store.find(self._store.name_of(base)) if named else None
+        if model is None and named and (name := self._pulled_elsewhere(base + suffix)):
+            return name, ""
+        pulled = model is None
         if model is None:
             source = recognise(base, known=[*served, *self._store.names()])
             means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
@@ -309,7 +323,9 @@ class Launch:
         if suffix and model.spec.dtype not in SAFETENSORS:
             raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
         twins = (name for name, its in served.items() if its["digest"] == model.spec.digest)
-        return model.name + suffix if suffix else next(twins, model.name)
+        if suffix:
+            return model.name + suffix, ""
+        return next(twins, model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Refuse a download that could not be run, after adding the engine for one that fits."""
@@ -327,79 +343,3 @@ class Launch:
         _note("the engine for this model is missing; installing it")
         add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
         return self.means()
-
-
-def _load(room: Client, wanted: str, *, keep: bool) -> str:
-    """Have the node serve a model beside its others, wait until the room answers, and return the room's name for it.
-
-    ``keep``: also a model that the node took over from its room is to return at its next start.
-    """
-    name = wanted.partition(",")[0]  # without the rehearsal model's options
-    status, offered = room.get("/status"), room_models(room.get("/mesh/peers"))
-    own = own_model(status, name)
-    others = [model["model"] for model in models_of(status) if model is not own]
-    if own is None or own["state"] == "failed":
-        order(room, "load", model=wanted)
-    elif keep:
-        with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
-            order(room, "load", model=wanted)
-    if own is None and others:
-        _note(f"this node serves {', '.join(others)}; {name} is added, and nothing is unloaded")
-    model, idle = _wait(room, name)
-    busy = [other for other, its in offered.items() if other != model["model"] and its["state"] != "idle"]
-    if idle and busy and own is None and name not in offered:
-        raise DoesNotFit(
-            f"there is no memory for {name} beside {', '.join(busy)}: free some with `meshd stop {busy[0]}`, run this on "
-            "another device too, or run it again to let the models take turns"
-        )
-    if idle:
-        _note(f"{name} is idle; an unused model makes room for it if need be, and returns when it is asked")
-        waking = threading.Thread(target=_wake, args=(room, model["model"]), daemon=True)
-        waking.start()
-        _wait(room, name, waking.is_alive)
-    elif state_of(model) == "starting":
-        _note("other nodes answer; this one joins them once it has loaded its layers")
-    elif model["state"] in ("observer", "failed") and model.get("reason"):
-        _note(f"other nodes answer; this one: {model['reason']}")
-    for warning in room.get("/status")["warnings"]:
-        if model["model"] in warning:
-            models.warn(warning)
-    return str(model["model"])
-
-
-def _wake(room: Client, name: str) -> None:
-    """Only a request loads an idle model. If this one fails, the user's question reports the same error."""
-    with suppress(MeshdError):
-        room.ask("Hi", model=name, max_tokens=1)
-
-
-def _wait(room: Client, name: str, waking: Callable[[], bool] = lambda: False) -> tuple[Document, bool]:
-    """Show progress until the model answers or stays idle. Returns its entry in ``/status``, and whether it is idle."""
-    before, since, loaded = None, 0.0, False
-    with bars(of_bytes=False) as progress:
-        while True:
-            status = room.get("/status")
-            own = own_model(status, name)
-            if own is None:
-                raise LocalError(f"{name} was unloaded meanwhile: `meshd run {name}` loads it again")
-            hive = hive_of(room, own["model"])
-            waiting, idle, now = waiting_for(own, hive), bool(hive and hive.get("idle")), time.monotonic()
-            if waiting is None:
-                if loaded:
-                    progress("loading", 100, 100)
-                return own, False
-            undecided = idle and (waking() or any(its["state"] in ("loading", "proving") for its in models_of(status)))
-            if undecided or before != (waiting, idle):
-                before, since = (waiting, idle), now
-            waited_s = now - since
-            if idle and waited_s >= _IDLE_S:
-                return own, True
-            if waited_s >= waiting.patience_s:
-                raise LocalError(waiting.error)
-            loaded = loaded or waiting.percent is not None
-            progress(
-                "making room" if idle and waking() else waiting.stage,
-                waiting.percent or 0,
-                0 if waiting.percent is None else 100,
-            )
-            time.sleep(_POLL_S)

@@ -145,6 +145,7 @@ def hive_table(document: Mapping[str, Any]) -> RenderableType:
         f"{load['name']} is loading {_layers(load['layers'])} ({load['progress']:.0%})" for load in document["loading"]
     ]
     notes += [f"{refused['name']} not admitted: {refused['reason']}" for refused in document["not_admitted"]]
+    notes += [f"{node['name']} takes no part: {node['reason']}" for node in document.get("left_out", ())]
     notes += [f"{name} is too busy for new work (jammed)" for name in document["jammed"]]
     shown = [table] if document["stages"] else []
     return Group(headline(document), *shown, *map(Text, notes))

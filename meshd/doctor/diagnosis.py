@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from meshd.doctor import layers, models, network, nodes
+from meshd.doctor import layers, models, network, nodes, room_list
 from meshd.doctor.finding import Documents, Finding
 
 
 def diagnose(documents: Documents) -> list[Finding]:
-    """Return all findings: errors before warnings, each in the order layers, models, nodes, network."""
-    found = [finding for group in (layers, models, nodes, network) for finding in group.findings(documents)]
+    """Return all findings: errors before warnings, each in the order list, layers, models, nodes, network."""
+    found = [finding for group in (room_list, layers, models, nodes, network) for finding in group.findings(documents)]
     return sorted(found, key=lambda finding: finding.severity != "error")

@@ -68,6 +68,7 @@ class Documents:
     probes: Sequence[Probe] = ()
     t: float = 0.0
     others: Sequence[Document] = ()  # the hives of the room's other models
+    listed: Sequence[Document] = ()  # the models of ``/mesh/models``
 
     @classmethod
     def of(
@@ -81,9 +82,11 @@ class Documents:
         probes: Sequence[Probe] = (),
         t: float = 0.0,
         others: Sequence[Document] = (),
+        listed: Sequence[Document] = (),
     ) -> Documents:
         """Build from the response bodies."""
-        return cls(status, peers.get("self") or {}, peers.get("peers") or (), hive, routing, events, probes, t, others)
+        me, rest = peers.get("self") or {}, peers.get("peers") or ()
+        return cls(status, me, rest, hive, routing, events, probes, t, others, listed)
 
     @property
     def everybody(self) -> list[Document]:

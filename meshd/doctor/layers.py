@@ -66,6 +66,8 @@ def _spare(documents: Documents, layers: Sequence[int]) -> str | None:
 
 def _add_replica(documents: Documents, layers: Sequence[int]) -> tuple[str, str, tuple[str, ...]]:
     """Remedy, command and names for one more holder of these layers. ``meshd start`` fails where a node runs."""
+    if documents.hive.get("listed"):  # every device that can take part does so by itself
+        return "add a device, which takes its layers by itself", shell("meshd", "invite"), ()
     if (name := _spare(documents, layers)) is None:
         remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
         return remedy, _start(documents, span(layers)), ()
@@ -76,11 +78,12 @@ def _add_replica(documents: Documents, layers: Sequence[int]) -> tuple[str, str,
 def _missing(documents: Documents) -> Iterator[Finding]:
     hive = documents.hive
     if hive.get("status") == "no model":
-        model = "smollm2-135m"
-        remedy = "name a model on any node; the others find it"
-        yield Finding("no_model", "error", "this room has no model", remedy, shell("meshd", "start", "--model", model))
+        if not documents.listed:
+            remedy = "run a model on any device; the others take part"
+            yield Finding("no_model", "error", "this room has no model", remedy, shell("meshd", "run", "smollm2-135m"))
         return
-    if hive.get("idle"):
+    listed = {model["digest"]: model["state"] for model in documents.listed}
+    if hive.get("idle") or listed.get(hive.get("digest")) in ("idle", "failed"):  # `room_list` has the cause
         return
     for part in arriving(hive):
         names = tuple(load["name"] for load in hive.get("loading", ()) if _meet(load["layers"], part["layers"]))

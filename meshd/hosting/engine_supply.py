@@ -72,6 +72,13 @@ class EngineSupply:
         self._config, self._models = config, models
         self._sending = trio.CapacityLimiter(MAX_SENDING)
         self.warnings: tuple[str, ...] = ()
+        self._failure = ""  # of the last installation
+
+    def obstacle(self) -> str:
+        """Why a missing engine will not arrive by itself; "" if it may."""
+        if self._config.capacity_mb == 0:
+            return "it is to hold no layers"
+        return forbidden(self._config) or self._failure
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -97,6 +104,7 @@ class EngineSupply:
 
     async def _install(self, kind: EngineKind, pause_s: float) -> bool:
         doing = f"this node is installing the engine {kind.choice}"
+        self._failure = ""
         self._tell(doing)
         if kind.choice == "gguf":
             await self.fetch_archive()
@@ -106,7 +114,7 @@ class EngineSupply:
             last = str(error)
         forget_installed()
         if not kind.installed:
-            cause = last.removeprefix("meshd: ")
+            cause = self._failure = last.removeprefix("meshd: ")
             self._tell(
                 f"`meshd install {kind.choice}` failed, and is tried again in {pause_s:.0f} s: {cause}", "warning"
             )

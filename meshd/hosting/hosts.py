@@ -119,13 +119,15 @@ class ModelHosts:
 
     # --- load and unload ----------------------------------------------------------------------------------------------
 
-    def load(self, given: str, origin: Origin = Origin.OWN) -> str:
-        """Let this node serve a model, and return its name. Raises CallerError."""
+    def load(self, given: str, origin: Origin = Origin.OWN, *, exact: bool = False) -> str:
+        """Let this node serve a model, and return its name. ``exact``: the name is no alias. Raises CallerError."""
         try:
             name = model_name(given)
             known = self.find(parse_hash_model(name).name if is_hash_model(name) else name)
         except (ValueError, UsageError) as error:
             raise CallerError(str(error).removeprefix("--model "), param="model") from None
+        if known is not None and exact and known.name != name.partition(",")[0]:
+            known = None
         if known is not None and known.closing:
             raise Conflict(f"{known.name} is being unloaded; ask again in a few seconds", param="model")
         told = origin is not Origin.LIST
@@ -172,7 +174,8 @@ class ModelHosts:
 
     async def renew(self, host: ModelHost, model: str | None = None) -> None:
         """Close a host, and put a new one in its place, which looks ``model`` or the same name up again."""
-        await self._remove(host, renew=not host.closing, model=model)
+        if not host.closing:
+            await self._remove(host, renew=True, model=model)
 
     async def _keep_saving(self) -> None:
         try:
@@ -308,7 +311,8 @@ class ModelHosts:
                 self.changed.emit()
             pulled = self.meaning(host.name)
             digest = (pulled if pulled in sides else prevailing(sides)) if conflict else None
-            if digest is not None and digest == before != host.digest:
+            follows = self.origin(host) is Origin.LIST  # the list renews it, and no majority outranks the list
+            if digest is not None and digest == before != host.digest and not follows:
                 return digest
             before = digest
             await trio.sleep(CONFLICT_S)

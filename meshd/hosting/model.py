@@ -25,7 +25,7 @@ from meshd.vocabulary import MB, LayerRange, stored_name
 TOKENIZER_MB: Final = 40  # a tokenizer's process without a vocabulary
 TOKEN_BYTES: Final = 800  # what each token of the vocabulary adds (measured: 72 MB in all with 49,152)
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
-_PROGRESS: Final = re.compile(r"([a-z]+) (100|[0-9]{1,2}) %")
+_PROGRESS: Final = re.compile(r"([a-z]+) (100|[0-9]{1,2}) %(?: of ([0-9]{1,9}) MB)?")
 
 
 def named(config: Config, store: ModelStore) -> LocalModel | None:
@@ -107,6 +107,12 @@ def progress_in(line: str) -> tuple[str, float] | None:
     """The stage and its progress (0..1) in a line of `meshd pull`; None for other lines."""
     found = _PROGRESS.match(line)
     return (found[1], int(found[2]) / 100) if found else None
+
+
+def size_in(line: str) -> int:
+    """The bytes that the stage in a line of `meshd pull` works through; 0 for other lines."""
+    found = _PROGRESS.match(line)
+    return int(found[3] or 0) * MB if found else 0
 
 
 def _code_of(document: bytes) -> str:

@@ -89,6 +89,7 @@ class ThisNode:
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
         self.stopped = trio.Event()
+        self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
         self._clones = CloneWatch(log)
         self._unadvertised: list[str] = []
         self._announcer = Announcer(log, network.reached_at)
@@ -124,12 +125,6 @@ class ThisNode:
                     "models"
                 ]
         return table
-
-    async def load(self, model: str) -> str:
-        return self._hosts.load(model)
-
-    async def unload(self, model: str) -> str:
-        return await self._hosts.unload(model)
 
     def stop(self) -> None:
         self.stopped.set()
@@ -178,6 +173,7 @@ class ThisNode:
             expires_s=self.residency.left_s(host),
             pull=host.serving.pull,
             partner=host.pairing.partner,
+            left_out=self.left_out,
         )
 
     def _engines(self) -> list[Engine]:

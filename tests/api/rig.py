@@ -89,7 +89,6 @@ class Rig:
     facts: NodeFacts = field(default_factory=lambda: NodeFacts(state="ready", name="n1", version="0"))
     engine: Any = None
     pass_on: Any = None
-    stored: tuple[str, ...] = ()
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     calls: list[str] = field(default_factory=list)
 
@@ -122,7 +121,7 @@ def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None 
     ready: Queue[tuple[HttpServer, trio.lowlevel.TrioToken] | BaseException] = Queue()
 
     async def main() -> None:
-        server = HttpServer(App(rig.node(), guards, stored=lambda: rig.stored), await listen([LOOPBACK]), limits)
+        server = HttpServer(App(rig.node(), guards), await listen([LOOPBACK]), limits)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
             ready.put((server, trio.lowlevel.current_trio_token()))

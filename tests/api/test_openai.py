@@ -353,16 +353,3 @@ def test_a44_a_character_of_several_tokens_comes_whole() -> None:
         cut = [json.loads(event) for event in events_of(http.post("/v1/completions", json=body).text)[:-1]]
     assert [event["choices"][0]["text"] for event in whole] == ["\U0001f980", "x", ""]
     assert "".join(event["choices"][0]["text"] for event in cut) == "\U0001f980".encode()[:2].decode(errors="replace")
-
-
-def test_a_downloaded_model_that_is_not_served_names_the_command() -> None:
-    name = "HuggingFaceTB/SmolLM2-360M-Instruct"
-    body = {"model": "smollm2-360m", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 1}
-    with client(Rig(stored=(name,))) as http:
-        answers = [http.get("/v1/models/smollm2-360m"), http.post("/api/show", json=body)]
-        for path in ("/v1/chat/completions", "/v1/messages", "/api/chat"):
-            answers += [http.post(path, json=body | {"stream": stream}) for stream in (False, True)]
-        assert "is not served here" in http.get("/v1/models/other").text
-    for answer in answers:
-        assert answer.status_code == 404
-        assert f"no running node serves the model 'smollm2-360m'; `meshd run {name}`" in answer.text, answer.url

@@ -74,14 +74,17 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert meshd("run", "sum up", stdin=b"text").out == meshd("run", "text\n\nsum up").out != first.out
 
     second = meshd("run", "hash:2", "why not?")
-    assert "this node serves hash:4" in second.err
     assert second.out == meshd("ask", "why not?", "--model", "hash:2", "--url", node.url).out != first.out
-    assert "meshd stop hash:4" in meshd("run", "hash:7", "why not?", status=1).err
-    meshd("stop", "hash:7")
+    assert "MB short" in meshd("run", "hash:70", "why not?", status=1).err
+    assert meshd("stop", "hash:70", "--room").out == "took hash:70 off the room's list\n"
+    assert "not on the room's list" in meshd("stop", "hash:70", "--room", status=1).err
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}
     assert "serves hash:4, hash:2" in meshd("stop", "hash:3", status=1).err
     assert meshd("stop", "hash:2") == ("unloaded hash:2\n", "")
-    assert [row["name"] for row in meshd("list", "--json")] == ["hash:4"]
+    assert [(row["name"], row["room"] == "idle") for row in meshd("list", "--json")] == [
+        ("hash:4", False),
+        ("hash:2", True),
+    ]
     assert "0..4" in meshd("ps").out
 
     mesh = meshd("status", "--json", "--url", node.url)["mesh"]
@@ -89,7 +92,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert first.out == meshd("run", "why not?", "--state-dir", "none", "--url", node.url).out
     meshd("run", "hash:4", "--state-dir", "two")
     assert "it still runs on " in meshd("stop", "hash:4", "--state-dir", "two").err
-    assert "; stop it there" in meshd("stop", "hash:4", "--state-dir", "two", status=1).err
+    assert "meshd stop hash:4 --room" in meshd("stop", "hash:4", "--state-dir", "two", status=1).err
 
     def reply_without_the_own_node(*arguments, reply=ask.reply, **options):
         assert background.stop(Path("two"))
@@ -103,12 +106,12 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert "no node runs" in meshd("stop").out
 
 
-def test_models_outlive_the_node_until_meshd_stop(meshd):
+def test_models_of_this_device_outlive_the_node_until_meshd_stop(meshd):
     def served():
         return [row["model"] for row in meshd("ps", "--json")]
 
-    first = meshd("run", "hash:4", "why not?").out
-    meshd("run", "hash:2")
+    first = meshd("run", "hash:4", "why not?", "--here").out
+    assert "this node serves hash:4" in meshd("run", "hash:2", "--here").err
     background.stop(Path("one"))  # as at a shutdown
     with Path("one/kept-models").open("ab") as file:
         file.write(b"removed/meanwhile\nhash:2\nhash:x\n\xff\x00\n")
@@ -119,16 +122,19 @@ def test_models_outlive_the_node_until_meshd_stop(meshd):
     assert "unloaded hash:4, hash:2" in meshd("stop").out
     meshd("run", "hash:3")
     assert served() == ["hash:3"]
+    assert "hash:3 will return with it" in meshd("stop").out
+    assert "will not load hash:3" in meshd("stop", "hash:3", "--room").out
+    assert "brings back" not in meshd("ps").out
 
 
-def test_the_rooms_model_is_kept_once_it_is_named(meshd):
-    meshd("run", "hash:4")
+def test_a_model_that_is_adopted_from_the_room_is_kept_once_it_is_named(meshd):
+    background.start(Path("one"), ["--model", "hash:4"])
     mesh = meshd("status", "--json", "--url", background.own_url(Path("one")))["mesh"]
     background.start(Path("two"), ["--join", mesh])
     until(lambda: any(row["layers"] for row in meshd("ps", "--state-dir", "two", "--json")), "it has the room's model")
     meshd("run", "why not?", "--state-dir", "two")
     assert not Path("two/kept-models").exists()
-    meshd("run", "hash:4", "--state-dir", "two")
+    meshd("run", "hash:4", "--here", "--state-dir", "two")
     assert "unloaded hash:4" in meshd("stop", "--state-dir", "two").out
 
 

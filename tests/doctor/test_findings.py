@@ -69,7 +69,7 @@ ON_BATTERY = {"on_ac": False, "battery_pct": 80, "temp_c": 60.0}
 
 # code, the room, what the command must hold, who is named
 CASES: list[tuple[str, Callable[[], list[Finding]], str, tuple[str, ...]]] = [
-    ("no_model", lambda: findings(of=hive(model=None, digest=None, status="no model")), "--model", ()),
+    ("no_model", lambda: findings(of=hive(model=None, digest=None, status="no model")), "meshd run", ()),
     ("missing_layers", lambda: findings(healthy()[::2], of=MISSING), "meshd start --model tiny --layers 15..30", ()),
     (
         "missing_layers",

@@ -42,8 +42,8 @@ async def test_the_third_model_takes_the_place_of_the_longest_unused(script):
     await script.answered(n1, A)
     await trio.sleep(1.0)
     await script.answered(n2, B)
-    assert await names(n3, "/v1/models") == await names(n3, "/api/ps") == ["hash:12", "hash:11"]
-    assert await names(n3, "/api/tags") == ["hash:12", "hash:11", "hash:10"]
+    assert await names(n3, "/api/ps") == ["hash:12", "hash:11"]
+    assert await names(n3, "/v1/models") == await names(n3, "/api/tags") == ["hash:12", "hash:11", "hash:10"]
     assert (await call(n3, "/status"))["models"][2]["state"] == "idle"
     assert (await script.ask(n3, C, deadline_s=2.0)).error == "deadline_exceeded"
 

@@ -11,6 +11,7 @@ import { arrive, handover } from "./handover.js";
 import { decodeChat } from "./history.js";
 import { startInvite } from "./invite.js";
 import { startKey } from "./key.js";
+import { showModels, startModels } from "./models.js";
 import { viewOf } from "./room.js";
 import { startSettings } from "./settings.js";
 import { showLost, showStatus, startPicker } from "./status.js";
@@ -36,10 +37,11 @@ const feed = new Feed({
   model: picker.current,
   onRoom(room) {
     const first = !view;
-    view = viewOf(room);
+    view = viewOf(room, wanted);
     if (view.model) statuses.set(view.model, view.status);
     showStatus(view, picker.current());
     answers.showRoom(view);
+    showModels(room.room_models ?? []);
     showDetails(room, view);
     sample(room);
     if (first) arrive(fragment, view);
@@ -60,6 +62,7 @@ history.replaceState(null, "", location.pathname); // keeps the key out of scree
 addEventListener("hashchange", () => location.hash.includes("key=") && location.reload()); // a new link in the same tab
 startDialogs();
 startPicker(picker);
+startModels((added) => (added ? picker.choose(added) : feed.look()));
 startKey(fragment.get("key"));
 startSettings();
 startInvite();

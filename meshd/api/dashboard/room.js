@@ -4,6 +4,8 @@ import { count, duration, percent, range } from "./dom.js";
 
 const RATE_WINDOW_MS = 60000;
 const RATE_MIN_MS = 2000;
+const ASK_NOW = "You can ask now. The answer starts as soon as the model is ready.";
+const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
 
 export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state);
 export const isLoopback = (host) => /^(127(\.\d+){3}|localhost|\[::1\])$/.test(host);
@@ -18,12 +20,24 @@ export function stateOf(device) {
 const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
 
 // Returns {model, models, self, hive, devices, status}. A device is a peer whose layers are those of this model.
-export function viewOf(room) {
+// A `wanted` model that no device serves yet has only its line of the room's list.
+export function viewOf(room, wanted) {
+  const listed = room.room_models ?? [];
+  const unserved = listed.find(({ name, digest }) => name === (wanted || room.hive.model || name) && (!digest || digest !== room.hive.digest));
   const { hive } = room;
   const peers = [room.peers.self, ...room.peers.peers].filter(Boolean);
   const devices = peers.map((peer) => deviceOf(peer, hive));
-  const models = modelsOf(peers, hive);
-  return { model: hive.model ?? "", models, self: room.status.node_id, hive, devices, status: statusOf(room, devices) };
+  const models = modelsOf(peers, hive, listed);
+  const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && state === "failed");
+  const status = line ? statusOfListed(line) : statusOf(room, devices);
+  return { model: unserved?.name ?? hive.model ?? "", models, self: room.status.node_id, hive, devices, status };
+}
+
+function statusOfListed({ state, stage, progress, reason }) {
+  if (state === "failed") return { kind: "broken", label: "Cannot answer", text: reason };
+  if (state === "ready") return { kind: "ready", label: "Ready", text: "" };
+  if (state === "idle") return IDLE;
+  return { kind: "loading", label: stage === "download" ? "Downloading" : "Loading", text: ASK_NOW, progress };
 }
 
 function deviceOf(peer, hive) {
@@ -34,9 +48,9 @@ function deviceOf(peer, hive) {
   return { ...peer, layers: null, loading: null, ...offer, state: peer.state, modelState: offer?.state, otherModels };
 }
 
-function modelsOf(peers, hive) {
+function modelsOf(peers, hive, listed) {
   const offers = peers.filter(isPresent).flatMap(offersOf);
-  const names = new Set([hive.model, ...offers.map((offer) => offer.model)].filter(Boolean));
+  const names = new Set([hive.model, ...offers.map((offer) => offer.model), ...listed.map(({ name }) => name)].filter(Boolean));
   return [...names].sort().map((name) => {
     const own = offers.filter((offer) => offer.model === name);
     const holders = own.filter((offer) => offer.layers).length;
@@ -49,7 +63,7 @@ function statusOf({ hive, status }, devices) {
   const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
   const present = devices.filter(isPresent);
   if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
-  const text = "You can ask now. The answer starts as soon as the model is ready.";
+  const text = ASK_NOW;
   if (node.pull) {
     const { stage, progress } = node.pull;
     return { kind: "loading", label: stage === "download" ? "Downloading" : "Preparing", text, progress };
@@ -58,9 +72,7 @@ function statusOf({ hive, status }, devices) {
     const fetching = present.some((device) => device.loading?.stage === "fetching");
     return { kind: "loading", label: fetching ? "Downloading" : "Loading", text, progress: meanProgress(hive.arriving) };
   }
-  if (hive.idle) {
-    return { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
-  }
+  if (hive.idle) return IDLE;
   if (["starting", "loading", "proving"].includes(node.state)) {
     return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
   }

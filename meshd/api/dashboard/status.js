@@ -2,8 +2,9 @@
 
 import { $, count, el, keyed, patch, say } from "./dom.js";
 import { isGuest } from "./key.js";
+import { openModels } from "./models.js";
 import { headline, isLoopback, isPresent, withSample } from "./room.js";
-import { announce, command } from "./widgets.js";
+import { announce, button, command } from "./widgets.js";
 
 const MAX_LINKS = 8;
 const ADD = { name: "Add a model…" }; // the picker's last entry
@@ -11,12 +12,10 @@ let samples = [];
 let sampledModel = "";
 
 export function startPicker({ current, choose }) {
-  $("add-model-list").append(command("meshd run"));
-  $("add-model-run").append(command("meshd run qwen3-4b"));
   $("model").addEventListener("change", () => {
     if ($("model").value !== ADD.name) return choose($("model").value);
     $("model").value = current();
-    $("add-model").showModal();
+    openModels();
   });
 }
 
@@ -34,6 +33,7 @@ export function showStatus({ model, models, devices, status }, chosen) {
     el("p", {}, status.text),
     status.progress !== undefined && el("progress", { value: status.progress, "aria-label": status.label }),
     status.kind === "empty" && command("meshd run smollm2-135m"),
+    status.kind === "empty" && !isGuest() && button("Add a model", openModels),
   ]);
 }
 

@@ -95,8 +95,6 @@ def test_a_function_with_a_union_can_be_enforced(lines):
         assert lines(api.chat, messages=HI, tools=[find], format="json")[-1].done
 
 
-def test_embed_and_pull_say_what_is_missing():
-    with connected(saying("")) as api:
-        for method, advice in ((api.embed, "no embeddings"), (api.pull, "meshd pull")):
-            with pytest.raises(ollama.ResponseError, match=advice):
-                method("tiny")
+def test_embed_says_what_is_missing():
+    with connected(saying("")) as api, pytest.raises(ollama.ResponseError, match="no embeddings"):
+        api.embed("tiny")

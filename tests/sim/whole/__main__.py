@@ -10,9 +10,11 @@ import sys
 import time
 
 from tests.sim.whole.models import ModelsScript
+from tests.sim.whole.room_list import ListScript
 from tests.sim.whole.script import Plan, Script, run
 
 MODES = ("live", "calm", "safety")
+SCRIPTS = {"models": ModelsScript, "list": ListScript}
 
 
 def main() -> int:
@@ -20,7 +22,7 @@ def main() -> int:
     parser.add_argument("seed", type=int)
     parser.add_argument("--count", type=int, default=1, help="so many seeds from this one on")
     parser.add_argument(
-        "--mode", choices=("all", *MODES, "models"), default="all", help="all: by turns, but for models"
+        "--mode", choices=("all", *MODES, *SCRIPTS), default="all", help="all: live, calm and safety by turns"
     )
     parser.add_argument("--nodes", type=int, default=None, help="devices (default: the seed's choice)")
     parser.add_argument("--faults-s", type=float, default=40.0, help="how long faults go on, in simulated seconds")
@@ -37,7 +39,7 @@ def main() -> int:
         result = run(
             seed,
             Plan(mode, options.nodes, options.faults_s, options.watch_s),
-            ModelsScript if mode == "models" else Script,
+            SCRIPTS.get(mode, Script),
         )
         if (result.broken or options.count == 1) and not options.quiet:
             print("\n".join(result.trace))

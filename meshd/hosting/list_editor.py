@@ -1,0 +1,282 @@
+"""Changes to the room's list that are made on this node: add, remove, copy.
+
+A model comes onto the list only once its digest is known. So the node that is asked takes it from its store or its neighbours, or
+else pulls it, and no other node ever pulls it whole.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.config import Config, model_name
+from meshd.directory import Roster
+from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound, UsageError
+from meshd.hosting import model
+from meshd.hosting.hosts import ModelHosts, Origin
+from meshd.hosting.list_follower import ListFollower
+from meshd.hosting.stock import Stock, describe
+from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.names import find_model, nearest_model
+from meshd.models.store import LocalModel
+from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
+from meshd.room_list.service import ListService, wall_us
+from meshd.sharing.fetch import Fetcher
+
+LOOK_S: Final = 0.5
+_NAME_CHARS: Final = 190  # leaves room for a dtype
+
+
+@dataclass(slots=True)
+class Addition:
+    """A model on its way onto the list. Once ``done`` is set, it has a ``model`` or an ``error``."""
+
+    state: PullState
+    ask: bool  # the room is to load it too
+    model: KnownModel | None = None
+    error: MeshdError | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class ListEditor:
+    """Additions run in ``nursery``, so they go on when their caller hangs up."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        nursery: trio.Nursery,
+        *,
+        config: Config,
+        hosts: ModelHosts,
+        room: ListService,
+        follower: ListFollower,
+        stock: Stock,
+        fetcher: Fetcher,
+    ) -> None:
+        self._roster, self._nursery, self._config, self._hosts = roster, nursery, config, hosts
+        self._room, self._follower, self._stock, self._fetcher = room, follower, stock, fetcher
+        self._additions: dict[str, Addition] = {}  # running or failed
+        follower.pulls = lambda: tuple(each.state for each in self._additions.values() if each.state.stage)
+
+    def known(self) -> dict[str, KnownModel]:
+        """What is listed, and what is pulled here or on a node that follows the list, by name."""
+        found = {record.model.name: record.model for record in self._room.table.listed()}
+        reported = (each for _, report in self._room.reports()[1:] if report for each in report.pulled)
+        for each in (*self._follower.pulled(), *reported):
+            found.setdefault(each.name, each)
+        return found
+
+    def offered(self) -> dict[str, str]:
+        """The digests that the nodes here serve, by name."""
+        offers = [offer for member, _ in self._room.reports() for offer in member.advert.offers]
+        return {offer.model: offer.digest for offer in reversed(offers)}
+
+    # --- add ----------------------------------------------------------------------------------------------------------
+
+    def add(self, typed: str, *, ask: bool, digest: str = "") -> Addition:
+        """Begin to put a model on the list. Raises CallerError.
+
+        ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
+        """
+        given = _checked(typed, "model")
+        name = given.partition(",")[0]
+        if (running := self._additions.get(name)) is not None and not running.done.is_set():
+            running.ask |= ask
+            return running
+        self._additions.pop(name, None)
+        if len(self._additions) >= MAX_PULLS:
+            if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
+                raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
+            del self._additions[failed]
+        addition = self._additions[name] = Addition(PullState(name, stage=""), ask)
+        self._nursery.start_soon(self._add, given, digest, addition)
+        return addition
+
+    def forget(self, addition: Addition) -> None:
+        """End an addition, or stop showing its failure."""
+        addition.scope.cancel()
+        if self._additions.get(addition.state.name) is addition:
+            del self._additions[addition.state.name]
+            self._follower.report()
+
+    async def wake(self, known: KnownModel) -> None:
+        """Have a listed or pulled model served, because a request waits for it. Raises Conflict."""
+        record, here = self._room.table.get(known.name), known in self._stock.whole
+        if record is not None and record.listed:
+            self._room.table.ask(known.name, wall_us())
+        elif here and self._config.room_models is False:
+            self._hosts.load(known.given, Origin.HERE, exact=True)
+        else:
+            self._list(known, ask=True, join=here)
+        await self._publish()
+
+    async def _add(self, given: str, digest: str, addition: Addition) -> None:
+        try:
+            with addition.scope:
+                found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
+                addition.model = found or await self._pull(given, addition)
+                self._list(addition.model, ask=addition.ask, join=True)
+            if addition.model is None:
+                raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
+            self.forget(addition)
+        except MeshdError as error:
+            addition.error = error
+            addition.state = structs.replace(addition.state, stage="failed", error=error.message[:REASON_CHARS])
+        await self._publish()
+        addition.done.set()
+
+    def _list(self, known: KnownModel, *, ask: bool, join: bool) -> None:
+        self._room.put(known, Listing.LISTED)
+        if ask:
+            self._room.table.ask(known.name, wall_us())
+        if join:
+            self._follower.join(known.name)
+
+    async def _publish(self) -> list[str]:
+        await self._follower.look()
+        return await self._room.publish()
+
+    async def _find(self, given: str) -> KnownModel | None:
+        """The model that a name means in the room or in this store; None if it has to be pulled."""
+        await self._follower.look()
+        if is_hash_model(given) and "," in given:
+            return _rehearsal(given)
+        listed, offered = {record.model.name: record.model for record in self._room.table.listed()}, self.offered()
+        known, stored = self.known(), self._stock.digests or {}
+        name = find_model(given, [*known, *offered, *stored]) or given
+        record = self._room.table.get(name)
+        pulled_here = any(each.name == name for each in self._stock.whole) and not (record and record.listed)
+        if name in listed and not listed[name].files:
+            return listed[name]
+        if is_hash_model(name):
+            return await self._offered_rehearsal(name, offered.get(name))
+        digest = "" if pulled_here else known[name].digest if name in known else offered.get(name, "")
+        if digest:
+            try:
+                return _under(name, describe(await self._meet(digest)))
+            except ModelNotFound:
+                pass  # the device that had it has gone
+        return await self._stored(name)
+
+    async def _offered_rehearsal(self, name: str, digest: str | None) -> KnownModel:
+        """Without options a rehearsal model is the one that this node serves, else that of the room."""
+        if (host := self._hosts.find(name)) is not None and host.config.model:
+            return _rehearsal(host.config.model)
+        if digest not in (None, parse_hash_model(name).digest) and (
+            found := (await self._meet(digest or "")).rehearsal
+        ):
+            return _rehearsal(f"{name},seed={found.seed}")
+        return _rehearsal(name)
+
+    async def _meet(self, digest: str) -> LocalModel:
+        held = await trio.to_thread.run_sync(model.by_digest, digest, self._stock.store)
+        return held or await self._fetcher.meet(digest)
+
+    async def _stored(self, name: str) -> KnownModel | None:
+        local = await trio.to_thread.run_sync(model.named, replace(self._config, model=name), self._stock.store)
+        return describe(local) if local else None
+
+    async def _pull(self, name: str, addition: Addition) -> KnownModel:
+        """Pull from the model's source, unless another node is doing so."""
+        addition.state = PullState(addition.state.name)
+        await self._publish()
+        while theirs := self._pulled_elsewhere(name):
+            addition.state = structs.replace(theirs, name=addition.state.name, stage="waiting")
+            await trio.sleep(LOOK_S)
+        if (found := await self._find(name)) is not None:
+            return found
+        if self._config.offline:
+            raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
+
+        def on_line(line: str) -> None:
+            if found := model.progress_in(line):
+                addition.state = PullState(addition.state.name, found[0], round(100 * found[1]), model.size_in(line))
+
+        addition.state = PullState(addition.state.name, "download")
+        await model.fetch(name, self._config, on_line)
+        if (found := await self._stored(name)) is None:
+            raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
+        return found
+
+    def _pulled_elsewhere(self, name: str) -> PullState | None:
+        """Another node's pull of this model. Of two that have not begun, that of the lower node id goes first."""
+        for member, report in self._room.reports()[1:]:
+            for pull in report.pulls if report else ():
+                first = pull.stage != "waiting" or member.node_id < self._roster.self_id
+                if first and not pull.error and (find_model(name, [pull.name]) or find_model(pull.name, [name])):
+                    return pull
+        return None
+
+    # --- remove and copy ----------------------------------------------------------------------------------------------
+
+    async def remove(self, typed: str, *, delete: bool) -> tuple[str, list[str]]:
+        """Take a model off the list, and unload it here. ``delete``: the devices delete its files too.
+
+        Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
+        """
+        await self._follower.look()
+        listed = {record.model.name: record.model for record in self._room.table.listed()}
+        known, own = self.known() if delete else listed, [host.name for host in self._hosts if host.name]
+        name = find_model(typed.partition(",")[0], [*known, *own, *self._additions])
+        if name is None:
+            raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{self._hint(typed, listed)}", param="model")
+        if name in self._additions:
+            self.forget(self._additions[name])
+        if name in known:
+            self._room.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
+        with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
+            unreached = await self._room.publish()
+            if (host := next((host for host in self._hosts if host.name == name), None)) is not None:
+                await self._hosts.drop(host, "it has left the room's list")
+            if delete and name in known:
+                await self._follower.delete(known[name])
+            await self._publish()
+        return name, unreached
+
+    def _hint(self, typed: str, listed: dict[str, KnownModel]) -> str:
+        for member, report in self._room.reports()[1:]:
+            names = [offer.model for offer in member.advert.offers] + [
+                pull.name for pull in (report.pulls if report else ())
+            ]
+            if find_model(typed, names):
+                return f", but on that of {self._roster.directory.label(member.node_id)}: stop it there"
+        return nearest_model(typed[:200], listed) or f", which has {', '.join(listed) or 'no model'}"
+
+    async def copy(self, source: str, destination: str) -> None:
+        """List a model under one more name. Raises CallerError, ModelNotFound, LocalError."""
+        name = _checked(destination.removesuffix(":latest"), "destination")
+        if is_hash_model(name) or "@" in name:
+            raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
+        await self._follower.look()
+        names = [*self.known(), *self.offered()]
+        if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
+            raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
+        if known.files and (kept := await trio.to_thread.run_sync(self._stock.store.prefer, name, known.files)):
+            await trio.to_thread.run_sync(self._stock.store.remove, kept)
+        self._list(_under(name, known), ask=False, join=True)
+        await self._publish()
+
+
+def _checked(typed: str, param: str) -> str:
+    try:
+        name = model_name(typed)
+    except (ValueError, UsageError) as error:
+        raise CallerError(str(error).removeprefix("--model "), param=param) from None
+    if len(name) > _NAME_CHARS:
+        raise CallerError(f"{param} is longer than {_NAME_CHARS} characters", param=param)
+    return name
+
+
+def _rehearsal(given: str) -> KnownModel:
+    rehearsal = parse_hash_model(given)
+    return describe(LocalModel(rehearsal.spec, rehearsal=rehearsal), given)
+
+
+def _under(name: str, known: KnownModel) -> KnownModel:
+    """The model under the room's name for it. This store may have it under another."""
+    suffix = "" if "@" in name else "".join(known.given.partition("@")[1:])
+    return structs.replace(known, name=name, given=name + suffix if known.files else known.given)

@@ -1,0 +1,380 @@
+"""This node's part in the room's list: makes its store and its hosts agree with the list, and reports why they cannot.
+
+A listed model first comes into the store under its name, without weights. Only then it gets a host, which is an ordinary one:
+it fetches the layers that it is assigned. Names flow the other way too: what is pulled here under a name that is in use becomes
+that name's meaning in the whole room.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.assign import smallest_layer_mb
+from meshd.errors import MeshdError, ModelNotFound
+from meshd.eventlog import EventLog
+from meshd.hosting.engine_supply import EngineSupply
+from meshd.hosting.host import DRAIN_S, ModelHost
+from meshd.hosting.hosts import ModelHosts, Origin
+from meshd.hosting.load_stage import election_settings
+from meshd.hosting.serving import rooms_digest
+from meshd.hosting.stock import Stock
+from meshd.room_list.messages import (
+    INSTALLING,
+    REASON_CHARS,
+    STOPPED,
+    KnownModel,
+    Listing,
+    ListRecord,
+    NodeReport,
+    PullState,
+)
+from meshd.room_list.service import ListService
+from meshd.sharing.fetch import Fetcher
+from meshd.vocabulary import MAX_MODELS, stored_name
+
+LOOK_S: Final = 0.5
+RETRY_S: Final = 3.0
+GRACE_S: Final = (
+    6.0  # nodes that start together find each other within this time, so a fetch that fails is no trouble yet
+)
+
+
+class ListFollower:
+    """Run it in a nursery. ``pulls`` returns the pulls of this node, for its report."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        nursery: trio.Nursery,
+        *,
+        config: Config,
+        hosts: ModelHosts,
+        room: ListService,
+        stock: Stock,
+        fetcher: Fetcher,
+        engines: EngineSupply,
+    ) -> None:
+        self._roster, self._log, self._nursery, self._config = roster, log, nursery, config
+        self._hosts, self._room, self._table, self._stock, self._fetcher = hosts, room, room.table, stock, fetcher
+        self._engines = engines
+        self.pulls: Callable[[], tuple[PullState, ...]] = tuple
+        self._busy: set[str] = set()  # names whose files or host are being changed
+        self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
+        self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
+        self._asked = {record.model.name: record.asked for record in room.table.records()}  # as last acted on
+        self._doomed: dict[str, KnownModel] = {}
+        self._adopted: set[str] = set()  # each digest once, so that an unloaded one stays away
+        hosts.meaning = room.table.meaning
+        room.deleted.subscribe(self._on_deleted)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled. It has started once the listed models of the last run have their hosts."""
+        await self.look()
+        task_status.started()
+        while True:
+            await trio.sleep(LOOK_S)
+            await self.look()
+
+    async def look(self) -> None:
+        """Read the store, and begin whatever is due."""
+        folders = {host: local.folder for host in self._hosts if (local := host.served.local) and local.folder}
+        if await self._stock.refresh():
+            self._notice_pulls()
+            digests = self._stock.digests or {}
+            for host, folder in folders.items():
+                files = digests.get(stored_name(host.name))
+                if files is not None and folder.name != f"m-{files}" and not host.closing:
+                    self._begin(host.name, self._hosts.renew, host)
+        self._follow()
+        self.report()
+
+    def report(self) -> None:
+        """Bring up to date what this node says of itself."""
+        pulled = self.pulled() if self._config.follows_room else ()
+        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled))
+
+    def pulled(self) -> tuple[KnownModel, ...]:
+        """The models that the store has whole, and is not about to delete."""
+        return tuple(known for known in self._stock.whole if known.name not in self._doomed)
+
+    def changing(self, name: str) -> bool:
+        """Whether this node is about to serve other files under a name than it does now."""
+        host, record = self._named(name), self._table.get(name)
+        if host is None or record is None or name in self._unfetched:
+            return False
+        follows = record.listed and self._hosts.origin(host) is Origin.LIST
+        return name in self._busy or (follows and host.digest not in ("", record.model.digest))
+
+    def host_of(self, known: KnownModel) -> ModelHost | None:
+        """The host with this model's name, else the one that serves it under another."""
+        same = (host for host in self._hosts if host.digest == known.digest)
+        return self._named(known.served_name) or next(same, None)
+
+    def chosen(self) -> list[ListRecord]:
+        """What a node serves that has no models of its own."""
+        return self._table.chosen(MAX_MODELS, lambda _record: True)
+
+    async def stores(self, name: str) -> bool:
+        """Whether the store has exactly this name. If a pull has just changed its meaning, its host is being renewed."""
+        await self.look()
+        with trio.move_on_after(2 * DRAIN_S):
+            while name in self._busy:
+                await trio.sleep(LOOK_S)
+        return name in (self._stock.digests or ())
+
+    def join(self, name: str) -> None:
+        """Take part in a model that is added on this node, unless ``--no-room-models`` forbids that."""
+        own = self._room.own
+        if self._config.room_models is None and not self._config.follows_room and name not in own.joined:
+            own.joined.append(name)
+
+    def stop(self, host: ModelHost) -> None:
+        """Leave a host's model alone until the room is asked for it again."""
+        for record in self._table.listed():
+            if self.host_of(record.model) is host:
+                self._room.own.stopped[record.model.name] = record.asked
+        self.report()
+
+    async def delete(self, known: KnownModel) -> None:
+        """Take a name out of the store. Its files go with it, unless the list has another name for them. Raises LocalError."""
+        store = self._stock.store
+        try:
+            if not self._stock.has(known.stored_name, known.files) or self._table.files(known.stored_name):
+                return
+            for record in self._table.listed():
+                if record.model.files == known.files:
+                    await trio.to_thread.run_sync(store.prefer, record.model.stored_name, known.files)
+            await trio.to_thread.run_sync(store.remove, known.stored_name)
+            self._log.emit("store", text=f"{known.stored_name} is deleted", model=known.name)
+            await self._stock.refresh()
+        finally:
+            self._doomed.pop(known.name, None)
+
+    def _named(self, name: str) -> ModelHost | None:
+        return next((host for host in self._hosts if host.name == name), None)
+
+    def _begin(self, name: str, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Start work on a name, unless other work on it is under way."""
+
+        async def task() -> None:
+            try:
+                await work(*arguments)
+            except MeshdError as error:
+                self._log.emit("list", level="warning", text=f"{name}: {error.message}", model=name)
+            finally:
+                self._busy.remove(name)
+
+        if name not in self._busy:
+            self._busy.add(name)
+            self._nursery.start_soon(task)
+
+    # --- from the store to the list -----------------------------------------------------------------------------------
+
+    def _notice_pulls(self) -> None:
+        """Tell the room of each name in use that a pull has given to other files."""
+        before, now = self._room.own.digests, dict(self._stock.digests or {})
+        self._room.own.digests = now
+        offered = {offer.digest for peer, _ in self._room.reports()[1:] for offer in peer.advert.offers}
+        used = {host.name for host in self._hosts} | {record.model.name for record in self._table.listed()}
+        for name in sorted(used):
+            files, record = now.get(stored_name(name)), self._table.get(name)
+            if files is None or before.get(stored_name(name), files) == files:
+                continue
+            if record is not None and record.model.files in (files, ""):
+                continue
+            known = self._stock.described(name)
+            if known is not None and known.digest not in offered:  # else this node took over its neighbours' model
+                self._room.put(known, Listing.LISTED if record and record.listed else Listing.UNLISTED)
+
+    # --- from the list to the store and the hosts ---------------------------------------------------------------------
+
+    def _takes(self, record: ListRecord) -> bool:
+        """Whether the settings let this node serve a listed model. With ``--layers`` alone it takes the room's first."""
+        config = self._config
+        if config.room_models is not None or config.follows_room:
+            return config.follows_room
+        first = config.model is None and not self._room.own.joined and record is self._table.listed()[0]
+        return record.model.name in self._room.own.joined or (first and not self._own_hosts())
+
+    def _own_hosts(self) -> list[ModelHost]:
+        return [host for host in self._hosts if host.name and self._hosts.origin(host) is not Origin.LIST]
+
+    def _declined(self, record: ListRecord) -> str:
+        """Why this node leaves a model alone until the room is asked for it again; "" if it does not."""
+        name = record.model.name
+        if self._room.own.stopped.get(name) == record.asked:
+            return STOPPED
+        asked, reason = self._refused.get(name, (-1, ""))
+        return reason if asked == record.asked else ""
+
+    def _follow(self) -> None:
+        self._forget_unlisted()
+        listed = self._table.listed()
+        for record in listed:
+            host = self.host_of(record.model)
+            if host is not None and host.config.model is None and self._config.follows_room and not host.closing:
+                self._take_over(host)
+            if host in self._own_hosts() and host is not None and not host.closing:  # it was loaded here again
+                self._room.own.stopped.pop(record.model.name, None)
+            if host is not None and host.serving.refusal and self._asked.get(record.model.name) == record.asked:
+                self._refused[record.model.name] = record.asked, host.serving.refusal
+        own = self._own_hosts()
+        chosen = self._table.chosen(
+            MAX_MODELS - len(own),
+            lambda record: self._takes(record) and not self._declined(record) and self.host_of(record.model) not in own,
+        )
+        self._drop_all_but(chosen)
+        for record in chosen:
+            if self._stocked(record):
+                self._serve(record)
+        for record in (*chosen, *listed):
+            if self._takes(record) and not self._declined(record) and not self._stocked(record):
+                self._begin(record.model.name, self._fetch, self._table.files(record.model.stored_name) or record)
+        self._pass_on_asks(listed)
+        self._adopt_unlisted()
+
+    def _take_over(self, host: ModelHost) -> None:
+        """A model that this node adopted from its neighbours follows the list once it is on it."""
+        if self._hosts.origin(host) is Origin.OWN:
+            self._hosts.load(host.name, Origin.LIST, exact=True)
+
+    def _forget_unlisted(self) -> None:
+        own, names = self._room.own, {record.model.name for record in self._table.listed()}
+        own.joined = [name for name in own.joined if name in names]
+        own.stopped = {name: asked for name, asked in own.stopped.items() if name in names}
+        self._unfetched = {name: why for name, why in self._unfetched.items() if name in names}
+        self._refused = {name: why for name, why in self._refused.items() if name in names}
+        for name, known in list(self._doomed.items()):
+            host = self._named(known.served_name)
+            if name in names or (host is not None and self._hosts.origin(host) is not Origin.LIST):
+                del self._doomed[name]
+            elif host is None:
+                self._begin(name, self.delete, known)
+
+    def _on_deleted(self, known: KnownModel) -> None:
+        if self._config.follows_room or known.name in self._room.own.joined or self._named(known.served_name):
+            self._doomed[known.name] = known
+            self.report()
+
+    def _drop_all_but(self, chosen: list[ListRecord]) -> None:
+        """A model that is still listed keeps its place for as long as an answer runs through it."""
+        staying, listed = ({each.model.served_name for each in part} for part in (chosen, self._table.listed()))
+        for host in self._hosts:
+            if self._hosts.origin(host) is not Origin.LIST or host.name in staying or host.closing:
+                continue
+            if host.name not in listed:
+                self._begin(host.name, self._hosts.drop, host, "it has left the room's list")
+            elif not (host.chain.running or host.usage.running or host.serving.refusal):
+                self._begin(host.name, self._hosts.drop, host, "its place goes to another model of the room's list")
+
+    def _stocked(self, record: ListRecord) -> bool:
+        name = record.model.stored_name
+        return not record.model.files or self._stock.has(name, (self._table.files(name) or record).model.files)
+
+    def _serve(self, record: ListRecord) -> None:
+        known, host = record.model, self.host_of(record.model)
+        self._unfetched.pop(known.name, None)
+        if known.served_name in self._busy or (host is not None and host.closing):
+            return
+        if host is None or host.serving.refusal:
+            if sum(bool(each.name) and not each.serving.refusal for each in self._hosts) < MAX_MODELS:
+                self._hosts.load(known.given, Origin.LIST, exact=True)
+        elif not known.files and host.digest and (host.config.model or known.given) != known.given:
+            self._begin(host.name, self._hosts.renew, host, known.given)  # a rehearsal model with other options
+
+    def _pass_on_asks(self, listed: list[ListRecord]) -> None:
+        """The model that was asked for last gets the memory. What was asked before this node heard of it has had its turn."""
+        newest = max((record.asked for record in listed), default=0)
+        for record in listed:
+            host = self.host_of(record.model)
+            if host is not None and self._asked.get(record.model.name) != record.asked:
+                self._asked[record.model.name] = record.asked
+                if record.asked == newest != 0:
+                    host.usage.ask()
+
+    def _adopt_unlisted(self) -> None:
+        """A node without models of its own goes on helping those that name theirs, as it does while the list is empty."""
+        hosts = list(self._hosts)
+        if self._config.model is None and all(self._hosts.origin(host) is Origin.LIST for host in hosts):
+            digest = rooms_digest(self._roster.directory)
+            known = {record.model.digest for record in self._table.records()}
+            if digest and digest not in known | self._adopted and self._config.layers is None:
+                self._adopted.add(digest)
+                self._hosts.adopt()
+
+    async def _fetch(self, record: ListRecord) -> None:
+        """Bring a model's small files into the store, under its name. Another model of that name is set aside."""
+        known, store, name = record.model, self._stock.store, record.model.stored_name
+        if self._stock.digests is None:
+            return
+        try:
+            if known.files not in self._stock.digests.values():
+                await self._fetcher.meet(known.digest)
+            await self.look()  # a pull may have come meanwhile, and is then the later word
+            if (current := self._table.files(name)) is None or current.model.files != known.files:
+                return
+            former = self._stock.digests.get(name)
+            ours = former != record.replaces and any(each.files == former for each in self._stock.whole)
+            kept = await trio.to_thread.run_sync(store.prefer, name, known.files)
+            if kept is not None and ours:
+                text = f"this device's copy of {name} differs from the room's ({known.digest[:8]}), and stays as {kept}"
+                self._log.emit("adopt", level="warning", text=text, model=name, digest=known.digest, kept=kept)
+            if (host := self._named(known.served_name)) is not None and host.digest not in ("", known.digest):
+                await self._hosts.renew(host)
+            if kept is not None and not ours:
+                await trio.to_thread.run_sync(store.remove, kept)
+        except MeshdError as error:
+            reason = _nobody_has(known.name) if isinstance(error, ModelNotFound) else error.message
+            self._unfetched[known.name] = self._unfetched.get(known.name, (trio.current_time(), ""))[0], reason
+            await trio.sleep(RETRY_S)
+        else:
+            self._unfetched.pop(known.name, None)
+            await self._stock.refresh()
+
+    # --- why not ------------------------------------------------------------------------------------------------------
+
+    def _troubles(self) -> dict[str, str]:
+        found = {record.model.name: self._trouble(record) for record in self._table.listed()}
+        return {name: trouble[:REASON_CHARS] for name, trouble in found.items() if trouble}
+
+    def _trouble(self, record: ListRecord) -> str:
+        """Why this node takes no part in a listed model, with what would change that; "" if it does or may."""
+        if self._declined(record) == STOPPED:
+            return STOPPED
+        if (host := self.host_of(record.model)) is not None:
+            if not host.serving.lacking:
+                return _trouble_of(host)
+            obstacle = self._engines.obstacle()
+            return f"{host.serving.lacking}; it does not do so by itself: {obstacle}" if obstacle else INSTALLING
+        if not self._takes(record):
+            flag = "--no-room-models" if self._config.room_models is False else "--model or --layers"
+            return f"it was started with {flag}: start it with --room-models"
+        since, reason = self._unfetched.get(record.model.name, (0.0, ""))
+        return self._declined(record) or (reason if trio.current_time() - since >= GRACE_S else "")
+
+
+def _trouble_of(host: ModelHost) -> str:
+    """Why a host cannot hold layers: its disk or its memory, or an engine that fails."""
+    serving, stage, local = host.serving, host.served.stage, host.served.local
+    if reason := serving.refusal or (stage.reason if stage.state == "failed" else ""):
+        return reason
+    if local is None or stage.layers is not None:
+        return ""
+    needed_mb = smallest_layer_mb(local.spec, election_settings(host.config, local))
+    if needed_mb > (capacity_mb := serving.placement.capacity_mb):
+        return (
+            f"its {capacity_mb} MB hold no layer, which takes {needed_mb} MB: free memory there, or raise --capacity-mb"
+        )
+    return ""
+
+
+def _nobody_has(name: str) -> str:
+    return (
+        f"no device that is here has its files: start the one that had them, or fetch it again with `meshd pull {name}`"
+    )

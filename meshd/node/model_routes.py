@@ -1,0 +1,153 @@
+"""The HTTP routes that show and change which models are served: meshd's own, and Ollama's pull, delete and copy."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any, Final
+
+import trio
+
+from meshd.api.app import Route
+from meshd.api.fields import Fields, read_json
+from meshd.api.guards import Right
+from meshd.api.message import Request, Response, Writer, dump_json, json_response
+from meshd.api.sse import NDJSON_HEADERS
+from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
+from meshd.hosting.hosts import ModelHosts, Origin
+from meshd.hosting.list_editor import Addition, ListEditor
+from meshd.hosting.list_follower import ListFollower
+from meshd.node.room_models import RoomModels
+from meshd.room_list.messages import PullState
+
+QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
+PROGRESS_S: Final = 0.5
+_NAME_CHARS: Final = 500
+_STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
+    **dict.fromkeys(("", "waiting", "download"), "pulling manifest"),
+    **dict.fromkeys(("hash", "check"), "verifying sha256 digest"),
+}
+
+
+class ModelRoutes:
+    """Changes need the admin right."""
+
+    def __init__(self, hosts: ModelHosts, follower: ListFollower, editor: ListEditor, models: RoomModels) -> None:
+        self._hosts, self._follower, self._editor, self._models = hosts, follower, editor, models
+
+    def routes(self) -> list[Route]:
+        """Return the routes for the API's table."""
+        return [
+            Route("GET", "/mesh/models", Right.READ, self._list),
+            Route("POST", "/admin/load", Right.ADMIN, self._load),
+            Route("POST", "/admin/unload", Right.ADMIN, self._unload),
+            Route("POST", "/api/pull", Right.ADMIN, self._pull),
+            Route("DELETE", "/api/delete", Right.ADMIN, self._delete),
+            Route("POST", "/api/copy", Right.ADMIN, self._copy),
+        ]
+
+    async def _list(self, _request: Request, _writer: Writer) -> Response:
+        return json_response({"models": self._models.rows()})
+
+    async def _load(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        model = _name(fields, "model")
+        if not fields.flag("room"):
+            origin = Origin.OWN if fields.get("room") is None else Origin.HERE
+            stored = await self._follower.stores(model)
+            return json_response({"model": self._hosts.load(model, origin, exact=stored)})
+        addition = self._editor.add(model, ask=True, digest=_digest(fields))
+        with trio.move_on_after(QUICK_S):
+            await addition.done.wait()
+        return json_response({"model": addition.model.name if addition.model else addition.state.name})
+
+    async def _unload(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        model = _name(fields, "model")
+        if fields.flag("room"):
+            name, unreached = await self._editor.remove(model, delete=False)
+            return json_response({"model": name, "unreached": unreached})
+        if (host := self._hosts.find(model.partition(",")[0])) is not None:
+            self._follower.stop(host)
+        return json_response({"model": await self._hosts.unload(model)})
+
+    # --- Ollama -------------------------------------------------------------------------------------------------------
+
+    async def _pull(self, request: Request, writer: Writer) -> Response | None:
+        fields = read_json(request.body)
+        streams = fields.get("stream") is None or fields.flag("stream")
+        addition = self._editor.add(_ollama_name(fields).removesuffix(":latest"), ask=False)
+        if streams:
+            await writer.start(200, NDJSON_HEADERS)
+            await _stream_progress(addition, writer)
+        await addition.done.wait()
+        if addition.error is not None:
+            if not addition.ask:
+                self._editor.forget(addition)  # its only caller hears of the failure
+            raise _for_ollama(addition.error)
+        if not streams:
+            return json_response({"status": "success"})
+        await writer.send(_line({"status": "writing manifest"}) + _line({"status": "success"}))
+        return None
+
+    async def _delete(self, request: Request, _writer: Writer) -> Response:
+        await self._editor.remove(_ollama_name(read_json(request.body)), delete=True)
+        return Response(200)
+
+    async def _copy(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        await self._editor.copy(_name(fields, "source"), _name(fields, "destination"))
+        return Response(200)
+
+
+async def _stream_progress(addition: Addition, writer: Writer) -> None:
+    """Send a line twice a second, which also keeps the connection alive. The last one of a download shows it complete."""
+    await writer.send(_line({"status": "pulling manifest"}))
+    size_bytes = 0
+    while True:
+        with trio.move_on_after(PROGRESS_S):
+            await addition.done.wait()
+        state = addition.state
+        if addition.model is not None:
+            total = size_bytes or addition.model.size_bytes
+            await writer.send(_line(_progress(PullState(state.name, "download", 100, total))))
+        if addition.done.is_set() or addition.model is not None:
+            return
+        size_bytes = state.size_bytes if state.stage == "download" else size_bytes
+        if not state.error:
+            await writer.send(_line(_progress(state)))
+
+
+def _progress(state: PullState) -> dict[str, Any]:
+    """Ollama's clients draw one bar for each ``digest``. The real one is known only at the end."""
+    status = _STATUS.get(state.stage, "preparing the model")
+    if not state.size_bytes or state.stage not in ("download", "waiting"):
+        return {"status": status}
+    completed = state.size_bytes * state.percent // 100
+    digest = f"sha256:{hashlib.sha256(state.name.encode()).hexdigest()}"
+    return {"status": f"pulling {digest[7:19]}", "digest": digest, "total": state.size_bytes, "completed": completed}
+
+
+def _line(document: dict[str, Any]) -> bytes:
+    return dump_json(document) + b"\n"
+
+
+def _for_ollama(error: MeshdError) -> MeshdError:
+    return ModelNotFound(error.message, param="model") if isinstance(error, ModelRefused) else error
+
+
+def _digest(fields: Fields) -> str:
+    if not re.fullmatch(r"([0-9a-f]{32})?", digest := fields.text("digest")):
+        raise CallerError("digest must be 32 hexadecimal characters, as `meshd models` shows them", param="digest")
+    return digest
+
+
+def _ollama_name(fields: Fields) -> str:
+    """Older clients send ``name``."""
+    return _name(fields, "name" if fields.get("name") and not fields.get("model") else "model")
+
+
+def _name(fields: Fields, key: str) -> str:
+    if not 0 < len(model := fields.text(key).strip()) <= _NAME_CHARS:
+        raise CallerError(f'{key} must be a name, as in {{"{key}": "smollm2-135m"}}', param=key)
+    return model

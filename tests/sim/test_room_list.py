@@ -1,0 +1,138 @@
+"""The room's list in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six."""
+
+from unittest import mock
+
+import pytest
+import trio
+
+from meshd.cli.common import lines
+from meshd.errors import CallerError, ModelNotFound, ModelRefused
+from meshd.vocabulary import MB
+from tests.sim.whole.asking import administer, call
+from tests.sim.whole.models import SIZES, flag, story
+from tests.sim.whole.room_list import hosted, listed
+
+A, B, C = SIZES
+
+
+async def rows(device):
+    return {row["name"]: row for row in (await call(device, "/mesh/models"))["models"]}
+
+
+async def room_of(script, *capacities):
+    devices = [script.add(capacity, models=()) for capacity in capacities]
+    await trio.sleep(4.0)
+    return devices
+
+
+@story
+async def test_one_order_spreads_a_model_that_no_device_holds_and_it_outlives_them_all(script):
+    n1, n2, n3 = devices = await room_of(script, 60, 60, 60)
+    assert await administer(n2, "load", model=flag(A), room=True) == {"model": "hash:12"}
+    await script.answered(n3, A)
+    row = (await rows(n1))["hash:12"]
+    assert (row["state"], row["replicas"], row["left_out"]) == ("ready", 1, [])
+    late = script.add(160, models=())
+    await script.until(lambda: script.room.replicas(A) == 2)
+    for device in (*devices, late):
+        await device.kill(power=True)
+    for device in devices:
+        script._start(device)
+    await trio.sleep(0.5)
+    await script.answered(n1, A)
+    assert (await administer(n3, "unload", model="hash:12", room=True))["unreached"] == []
+    script._start(late)  # it still has the model on its list
+    await script.until(lambda: late.daemon and not any(map(hosted, script.room.up)))
+
+
+@story
+async def test_settings_and_orders_for_one_node_limit_who_takes_part(script):
+    n1, n2 = await room_of(script, 300, 300)
+    await administer(n1, "load", model=flag(2), room=False)
+    await trio.sleep(3.0)
+    assert hosted(n2) == set()
+    own, both = script.add(300, models=(3,)), script.add(300, "--room-models", models=(3,))
+    never, tiny = script.add(300, "--no-room-models", models=()), script.add(5, models=())
+    await trio.sleep(4.0)
+    await administer(n1, "load", model=flag(4), room=True)
+    await trio.sleep(6.0)
+    assert ["hash:4" in hosted(device) for device in (n1, n2, own, both, never)] == [True, True, False, True, False]
+    reasons = {node["name"]: node["reason"] for node in (await call(n2, "/mesh/hive?model=hash:4"))["left_out"]}
+    assert reasons.keys() == {own.name, never.name, tiny.name}
+    assert "--room-models" in reasons[own.name]
+    assert "5 MB hold no layer" in reasons[tiny.name]
+    await administer(own, "load", model=flag(5), room=True)  # the device on which it is typed takes part
+    await script.until(lambda: hosted(own) == {"hash:3", "hash:5"})
+
+
+@story
+async def test_a_model_that_was_stopped_on_its_only_device_returns_for_a_request(script):
+    (n1,) = await room_of(script, 300)
+    await administer(n1, "load", model=flag(A), room=True)
+    await script.answered(n1, A)
+    await administer(n1, "unload", model="hash:12")
+    await trio.sleep(2.0)
+    await n1.kill(power=True)
+    script._start(n1)
+    await trio.sleep(3.0)
+    assert (hosted(n1), (await rows(n1))["hash:12"]["state"]) == (set(), "idle")
+    assert [model["id"] for model in (await call(n1, "/v1/models"))["data"]] == ["hash:12"]
+    assert (await call(n1, "/api/show", {"model": "hash:12"}))["model_info"]["mesh.context_length"]
+    await script.answered(n1, A)
+
+
+@story
+async def test_a_list_longer_than_a_node_serves_gives_its_places_to_what_is_asked(script):
+    n1, n2 = await room_of(script, 600, 600)
+    for layers in range(1, 9):
+        await administer(n1, "load", model=flag(layers), room=True)
+    await script.until(lambda: hosted(n1) == hosted(n2) == {f"hash:{layers}" for layers in range(3, 9)})
+    assert len((await call(n2, "/api/tags"))["models"]) == 8
+    await script.answered(n2, 3)
+    await script.answered(n2, 1)
+    await script.until(lambda: hosted(n1) == hosted(n2) == {f"hash:{layers}" for layers in (1, 3, 5, 6, 7, 8)})
+
+
+@story
+async def test_a_room_that_is_too_small_says_by_how_much_and_who_is_left_out(script):
+    n1, _ = await room_of(script, 60, 60)
+    script.add(300, "--no-room-models", models=())
+    await administer(n1, "load", model=flag(A), room=True)
+    await trio.sleep(8.0)
+    row = (await rows(n1))["hash:12"]
+    assert row["state"] == "failed"
+    assert all(words in row["reason"] for words in ("MB short", "meshd invite", "n3 takes no part", "--room-models"))
+    assert "MB short" in (await script.ask(n1, A)).message
+    errors = [each for each in (await call(n1, "/mesh/room"))["findings"] if each["severity"] == "error"]
+    assert [each["command"] for each in errors] == ["meshd stop hash:12 --room"]
+    script.add(60, models=())
+    await script.until(lambda: script.room.replicas(A))
+
+
+@story
+async def test_a_model_that_is_asked_for_on_two_nodes_is_pulled_by_one(script):
+    pulling = []
+
+    async def fetch(name, config, log):
+        pulling.append(config.name)
+        lines(log)("download", 400 * MB, 1000 * MB)
+        await trio.sleep(10.0)
+        raise ModelRefused("no source has it")
+
+    n1, n2, n3 = await room_of(script, 60, 60, 60)
+    with mock.patch("meshd.hosting.model.fetch", fetch):
+        async with trio.open_nursery() as nursery:
+            for device in (n1, n2):
+                nursery.start_soon(lambda device=device: administer(device, "load", model="org/m", room=True))
+        await trio.sleep(3.0)
+        row = (await rows(n3))["org/m"]
+        assert (len(pulling), row["state"], row["progress"]) == (1, "loading", 0.4)
+        await trio.sleep(25.0)
+        assert "no source has it" in (await rows(n3))["org/m"]["reason"]
+        assert listed(n3) == set()
+        with pytest.raises(ModelNotFound, match="no source has it"):
+            await call(n3, "/api/pull", {"model": "org/other", "stream": False})
+        assert "org/other" not in await rows(n3)
+    for wrong in ("", "../x", "/etc/x.gguf", "hash:x", 7):
+        with pytest.raises(CallerError):
+            await call(n1, "/api/pull", {"model": wrong})
