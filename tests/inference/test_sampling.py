@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import hashlib
 import math
 
 import numpy as np
@@ -132,3 +133,32 @@ def test_tokens_that_the_model_rules_out_are_never_drawn() -> None:
     assert {one(row, Sampling(temperature=1.0, seed=s)) for s in range(20)} == {1, 3}
     assert one(row, Sampling(temperature=1.0, top_p=0.3)) == 1
     assert one(row, Sampling()) == 1
+
+
+def drawn_by_the_book(row, position, sampling):
+    """Gumbel-max over the whole vocabulary in float64: what released nodes draw."""
+    scores = row.astype(np.float64) / sampling.temperature
+    order = np.argsort(-scores, kind="stable")[: sampling.top_k or None]
+    if sampling.top_p < 1.0:
+        mass = np.exp(scores[order] - np.logaddexp.reduce(scores[order])).cumsum()
+        order = order[: 1 + int((mass[:-1] < sampling.top_p).sum())]
+    if sampling.min_p > 0.0:
+        order = order[scores[order] >= scores.max() + np.log(sampling.min_p)]
+    ids = np.sort(order)
+    key = hashlib.blake2b(f"{sampling.seed}:{position}".encode(), digest_size=8).digest()
+    mixed = ids.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(int.from_bytes(key, "little"))
+    mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    uniform = ((mixed ^ (mixed >> np.uint64(31))) >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return int(ids[(scores[ids] - np.log(-np.log(np.maximum(uniform, 2.0**-54)))).argmax()])
+
+
+@pytest.mark.parametrize("limits", [{}, {"min_p": 0.05}, {"top_p": 0.9}, {"top_k": 20, "top_p": 0.95, "min_p": 0.1}])
+@pytest.mark.parametrize("temperature", [1e-6, 0.7, 2.0])
+def test_a_draw_that_looks_at_few_ids_equals_one_that_looks_at_all(limits, temperature):
+    numbers = np.random.default_rng(7)
+    for position in range(300):
+        row = (numbers.standard_normal(int(numbers.choice([3, 70, 3000]))) * numbers.choice([0.1, 3.0])).astype("f4")
+        row[1:][numbers.random(len(row) - 1) < 0.1] = -np.inf
+        sampling = Sampling(temperature=temperature, seed=position * 31, **limits)
+        assert draw(row[None], position, sampling)[0].token == drawn_by_the_book(row, position, sampling)

@@ -14,6 +14,7 @@ before all that. Ties go to the lowest id everywhere. Errors: EngineFailed for l
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import math
 from collections import Counter
@@ -31,6 +32,9 @@ Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 _WIDTHS = (1024, 16384)
 """Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
+_LUCKY = 2**-6  # the share of ids with the largest noise
+_LUCKY_BITS = np.uint64(int((1.0 - _LUCKY) * 2**64))
+_UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))  # no other id has more; 0.01 is for rounding
 
 
 def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:
@@ -86,17 +90,19 @@ def _is_greedy(sampling: Sampling) -> bool:
 
 
 def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int]) -> int:
-    scores = row.astype(np.float64)
     if sampling.needs_history and seen:
-        _penalise(scores, sampling, seen)
+        row = row.astype(np.float64)
+        _penalise(row, sampling, seen)
     if sampling.temperature == 0.0:
-        return int(scores.argmax())
-    scores /= sampling.temperature
-    ids = _candidates(scores, sampling)
-    if ids is None:
-        return int((scores + _gumbel(sampling.seed, position, np.arange(len(scores)))).argmax())
-    ids.sort()  # ties go to the lowest id
-    return int(ids[(scores[ids] + _gumbel(sampling.seed, position, ids)).argmax()])
+        return int(row.argmax())
+    key = _key(sampling.seed, position)
+    ids = _candidates(row, sampling)
+    ids = _contenders(row, sampling.temperature, key) if ids is None else np.sort(ids)  # ties go to the lowest id
+    return int(ids[(_scores(row[ids], sampling.temperature) + _gumbel(key, ids)).argmax()])
+
+
+def _scores(logits: Array, temperature: float) -> Array:
+    return np.divide(logits, temperature, dtype=np.float64)
 
 
 def _penalise(scores: Array, sampling: Sampling, seen: Counter[int]) -> None:
@@ -108,31 +114,48 @@ def _penalise(scores: Array, sampling: Sampling, seen: Counter[int]) -> None:
     scores[ids] = new - (sampling.presence_penalty + sampling.frequency_penalty * counts)
 
 
-def _candidates(scores: Array, sampling: Sampling) -> Array | None:
+def _candidates(row: Array, sampling: Sampling) -> Array | None:
     """Ids that may be drawn; None for all of them."""
-    size = len(scores)
+    size, temperature = len(row), sampling.temperature
     top_k = min(sampling.top_k or size, size)
-    if top_k == size and sampling.top_p >= 1.0 and sampling.min_p <= 0.0:
+    if top_k < size or sampling.top_p < 1.0:
+        ids = _nucleus(row, temperature, top_k, sampling.top_p)
+    elif sampling.min_p > 0.0:  # roughly, so that few logits are widened
+        ids = np.flatnonzero(row >= _below(row.max(), temperature * (0.01 - math.log(sampling.min_p))))
+    else:
         return None
-    everything = sampling.top_p >= 1.0 and top_k == size
-    ids = np.arange(size) if everything else _nucleus(scores, top_k, sampling.top_p)
     if sampling.min_p > 0.0:
-        ids = ids[scores[ids] >= scores[ids].max() + math.log(sampling.min_p)]
+        scores = _scores(row[ids], temperature)
+        ids = ids[scores >= scores.max() + math.log(sampling.min_p)]
     return ids
 
 
-def _nucleus(scores: Array, top_k: int, top_p: float) -> Array:
+def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
     """Nucleus sampling: return the shortest prefix of the top_k ids that reaches top_p."""
     if top_p >= 1.0:
-        return _largest(scores, top_k)
-    total = _log_sum(scores if top_k == len(scores) else scores[_largest(scores, top_k)])
+        return _largest(row, top_k)
+    total = _log_sum(_scores(row if top_k == len(row) else row[_largest(row, top_k)], temperature))
     for width in (*(width for width in _WIDTHS if width < top_k), top_k):
-        ids = _largest(scores, width)
-        reached = np.exp(scores[ids] - total).cumsum()
+        ids = _largest(row, width)
+        reached = np.exp(_scores(row[ids], temperature) - total).cumsum()
         if reached[-1] >= top_p:
             break
     # Keep a token if the mass before it is below top_p. Always keep the first.
     return ids[: 1 + int((reached[:-1] < top_p).sum())]
+
+
+def _contenders(row: Array, temperature: float, key: int) -> Array:
+    """The few ids that can win a draw among all: those with a lucky noise, and those that could beat the likeliest id without."""
+    best = row.argmax(keepdims=True)
+    gap = max(_UNLUCKY_NOISE - float(_gumbel(key, best)[0]), 0.0)
+    lucky = _mixed(key, _spread_vocabulary(len(row))) >= _LUCKY_BITS
+    return np.flatnonzero(lucky | (row >= _below(row[best[0]], gap * temperature)))
+
+
+def _below(logit: Any, gap: float) -> Any:
+    """``logit - gap`` in the logit's own type, rounded down."""
+    with np.errstate(over="ignore"):
+        return np.nextafter(logit.dtype.type(float(logit) - gap), -np.inf)
 
 
 def _log_sum(scores: Array) -> float:
@@ -151,17 +174,35 @@ def _largest(scores: Array, count: int) -> Array:
     return ids[np.argsort(-scores[ids], kind="stable")][:count]
 
 
-def _gumbel(seed: int, position: int, ids: Array) -> Array:
+def _key(seed: int, position: int) -> int:
+    return int.from_bytes(hashlib.blake2b(f"{seed}:{position}".encode(), digest_size=8).digest(), "little")
+
+
+def _gumbel(key: int, ids: Array) -> Array:
     """The noise of each id: SplitMix64 of (seed, position, id). A function of its arguments alone, unlike a generator's
     stream, so it costs nothing for ids that cannot be drawn and does not depend on a library's version."""
-    digest = hashlib.blake2b(f"{seed}:{position}".encode(), digest_size=8).digest()
-    mixed = ids.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # wraps around, as do all of these
-    mixed += np.uint64(int.from_bytes(digest, "little"))
-    mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    mixed = _mixed(key, _spread(ids))
     mixed ^= mixed >> np.uint64(31)
     uniform = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
     return -np.log(-np.log(np.maximum(uniform, 2.0**-54)))
+
+
+def _spread(ids: Array) -> Array:
+    return ids.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # wraps around, as all of SplitMix64 does
+
+
+@functools.lru_cache(1)
+def _spread_vocabulary(size: int) -> Array:
+    return _spread(np.arange(size))
+
+
+def _mixed(key: int, spread: Array) -> Array:
+    """SplitMix64 without its last step, which leaves the upper 31 bits as they are."""
+    mixed = spread + np.uint64(key)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        mixed ^= mixed >> np.uint64(shift)
+        mixed *= np.uint64(factor)
+    return mixed
 
 
 def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None, tuple[tuple[int, float], ...]]:
