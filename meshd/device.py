@@ -8,6 +8,7 @@ Linux and Android are read from /proc and /sys, below ``root``. Other systems ar
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import math
 import os
@@ -20,6 +21,7 @@ from typing import Final
 _ROOT: Final = Path("/")
 _HAS_PROC: Final = sys.platform in ("linux", "android")
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_FAST: Final = 0.55  # of the fastest core's capacity; little cores have at most half of it, middle ones 0.6 and more
 _CPU_SENSORS: Final = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "soc_thermal", "acpitz")
 
 if not _HAS_PROC:
@@ -68,14 +70,40 @@ def memory(root: Path = _ROOT) -> Memory:
 
 
 def cores(root: Path = _ROOT, cpus: Collection[int] | None = None) -> int:
-    """Physical cores that this process can keep busy: its affinity (``cpus``, default: read), capped by a CPU quota."""
+    """Fast physical cores that this process can keep busy: its affinity (``cpus``, default: read), capped by a CPU quota.
+
+    Efficiency cores do not count, because the threads of an engine wait for the slowest of them.
+    """
     if not _HAS_PROC:
-        return psutil.cpu_count(logical=False) or os.cpu_count() or 1
+        return _performance_cores_of_a_mac() or psutil.cpu_count(logical=False) or os.cpu_count() or 1
     if cpus is None:
         cpus = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else range(os.cpu_count() or 1)
-    physical = {_read(root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list") or cpu for cpu in cpus}
+    physical = {
+        _read(root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list") or cpu
+        for cpu in _fast_cpus(root, cpus)
+    }
     quota = min((share for group in _groups(root, "cpu") for share in _cpu_quota(group)), default=math.inf)
     return max(1, math.floor(min(len(physical), quota)))
+
+
+def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
+    """Those of ``cpus`` that are neither Intel's E-cores nor the little cores of an ARM processor; all, if there are no others."""
+    ranges = (part.split("-") for part in _read(root / "sys/devices/cpu_atom/cpus").split(",") if part)
+    efficient = {cpu for ends in ranges for cpu in range(int(ends[0]), int(ends[-1]) + 1)}
+    capacity = {
+        cpu: max(_numbers(_read(root / f"sys/devices/system/cpu/cpu{cpu}/cpu_capacity")), default=1)
+        for cpu in set(cpus) - efficient
+    }
+    return [cpu for cpu, own in capacity.items() if own >= _FAST * max(capacity.values())] or cpus
+
+
+def _performance_cores_of_a_mac() -> int:
+    """0 on other systems."""
+    count = ctypes.c_int()
+    size = ctypes.c_size_t(ctypes.sizeof(count))
+    if sysctl := sys.platform == "darwin" and getattr(ctypes.CDLL(None), "sysctlbyname", None):
+        sysctl(b"hw.perflevel0.physicalcpu", ctypes.byref(count), ctypes.byref(size), None, ctypes.c_size_t(0))
+    return count.value
 
 
 def load1(root: Path = _ROOT) -> float:

@@ -118,6 +118,22 @@ def test_cores_are_those_of_the_affinity_and_count_once(tmp_path: Path) -> None:
     assert device.cores(tmp_path / "hidden", range(8)) == 8
 
 
+@pytest.mark.parametrize(
+    ("capacities", "fast"),
+    [([414] * 4 + [1024] * 4, 4), ([280] * 4 + [855] * 3 + [1024], 4), ([1024] * 4, 4), ([530] * 4 + [1024] * 2, 2)],
+)
+def test_little_cores_do_not_count(tmp_path, capacities, fast):
+    a_machine(tmp_path, {f"sys/devices/system/cpu/cpu{i}/cpu_capacity": str(own) for i, own in enumerate(capacities)})
+    assert device.cores(tmp_path, range(len(capacities))) == fast
+    assert device.cores(tmp_path, {0, 1}) == 2, "unless the process has no others"
+
+
+def test_efficiency_cores_do_not_count(tmp_path):
+    a_machine(tmp_path, {"sys/devices/cpu_atom/cpus": "4-10,11\n"})
+    assert device.cores(tmp_path, range(12)) == 4
+    assert device.cores(tmp_path, {8, 9, 11}) == 3
+
+
 def test_a_cpu_quota_is_no_more_cores(tmp_path: Path) -> None:
     a_machine(tmp_path, {"proc/self/cgroup": SYSTEMD, "sys/fs/cgroup/system.slice/meshd.service/cpu.max": "max 100000"})
     assert device.cores(tmp_path, range(64)) == 64
