@@ -87,7 +87,7 @@ def cores(root: Path = _ROOT, cpus: Collection[int] | None = None) -> int:
 
 
 def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
-    """Those of ``cpus`` that are neither Intel's E-cores nor the little cores of an ARM processor; all, if there are no others."""
+    """Those of ``cpus`` that are neither Intel's E-cores nor ARM's little cores; all, if there are no others."""
     ranges = (part.split("-") for part in _read(root / "sys/devices/cpu_atom/cpus").split(",") if part)
     efficient = {cpu for ends in ranges for cpu in range(int(ends[0]), int(ends[-1]) + 1)}
     capacity = {
@@ -101,9 +101,15 @@ def _performance_cores_of_a_mac() -> int:
     """0 on other systems."""
     count = ctypes.c_int()
     size = ctypes.c_size_t(ctypes.sizeof(count))
-    if sysctl := sys.platform == "darwin" and getattr(ctypes.CDLL(None), "sysctlbyname", None):
+    if sys.platform == "darwin" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
         sysctl(b"hw.perflevel0.physicalcpu", ctypes.byref(count), ctypes.byref(size), None, ctypes.c_size_t(0))
     return count.value
+
+
+def core_wait_s(root: Path = _ROOT) -> float:
+    """How long the threads of this process have waited for a core, in all. Only Linux tells; elsewhere it is 0."""
+    counters = (_read(thread / "schedstat").split() for thread in _folders(root / "proc/self/task"))
+    return sum(int(found[1]) for found in counters if len(found) > 1) / 1e9
 
 
 def load1(root: Path = _ROOT) -> float:

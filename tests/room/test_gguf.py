@@ -205,7 +205,8 @@ def test_each_architecture_survives_a_kill(tmp_path, architecture):
 
 
 def test_a_node_cuts_its_layers_where_a_later_one_ends(tmp_path):
-    source, ids = tiny_gguf(tmp_path / "tiny.gguf"), list(range(10, 150))
+    """Recurrent layers cannot be left out of a pass."""
+    source, ids = tiny_gguf(tmp_path / "tiny.gguf", "qwen35"), list(range(10, 150))
     store = pulled(source)
     with LocalRoom("tiny", store=store, common=["--threads", "1", "--capacity-mb", "200"]) as room:
         room.add("n1", "--layers", "0..6")

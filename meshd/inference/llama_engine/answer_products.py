@@ -1,6 +1,6 @@
-"""How a stage computes the matrix products of its answers: in the library's graph, as planes of single rows, or with a partner.
+"""How a stage computes the matrix products of its answers: as the library does, in smaller groups, or with a partner.
 
-See `products.py` for the mechanism. Prompts always stay in the graph.
+See `matmul.py` for the mechanism. Prompts are always computed as the library does.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from meshd.errors import Conflict
 from meshd.inference.engine import Borrow, Borrowed, Lend, Lent
-from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, Matrix, Multiplier
+from meshd.inference.llama_engine.ggml import Array, CpuBackend, GgmlTensor
+from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, Multiplier
 from meshd.inference.worker.messages import EndBorrow
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -27,10 +28,10 @@ class AnswerProducts:
     """``groups`` returns the stage's matrices, in groups that multiply the same rows. The stage holds ``lock`` while it computes
     or changes its slices, and calls `reload` after a change."""
 
-    def __init__(self, groups: Callable[[], Groups], threads: int, *, exact: bool) -> None:
+    def __init__(self, groups: Callable[[], Groups], backend: CpuBackend, *, exact: bool) -> None:
         self.lock = threading.Lock()
         self._groups, self._exact = groups, exact
-        self._multiplier = Multiplier(threads, exact=exact)
+        self._multiplier = Multiplier(backend, exact=exact)
         self._leader: Leader | None = None
         self._partner: Partner | None = None
         self._borrowed: LayerRange | None = None
@@ -38,32 +39,32 @@ class AnswerProducts:
         self._matrices: dict[int, Matrix] | None = None  # by address; found when they are first needed
         self._divisible: dict[str, Matrix] = {}  # by name; the partner's threads read it
         self._shared: dict[int, Sequence[Matrix]] = {}  # by the address of the group's first weights
-        self._planes: dict[int, list[int]] = {}  # by the number of rows
+        self._groups_of: dict[int, dict[int, int]] = {}  # by the number of rows
 
     def close(self) -> None:
-        """Free the memory, and end the pairing."""
+        """End the pairing."""
         with self.lock:
             self._divisible.clear()
             self._unpair()
-            self._multiplier.close()
 
-    def detour(self, n: int) -> Detour | None:
-        """The products to take out of a pass of ``n`` rows."""
+    def plan(self, n: int) -> MatmulPlan | None:
+        """The products that a pass of ``n`` rows computes otherwise than the library."""
         if self._leader is None and (n == 1 or not self._exact):
             return None
-        if n not in self._planes:
+        if n not in self._groups_of:
             matrices = self.reload() if self._matrices is None else self._matrices
-            self._planes[n] = [at for at, matrix in matrices.items() if self._multiplier.invariant_rows(matrix) < n]
+            groups = {at: self._multiplier.group_rows(matrix, n) for at, matrix in matrices.items()}
+            self._groups_of[n] = {at: most for at, most in groups.items() if most < n}
         self._ready.clear()
         leader = self._leader
-        shared = [
+        shared = frozenset(
             matrix.address for group in self._shared.values() if leader and leader.shares(group, n) for matrix in group
-        ]
-        return Detour(self._multiply, [*self._planes[n], *shared]) if self._planes[n] or shared else None
+        )
+        return MatmulPlan(self._groups_of[n], shared, self._multiply)
 
     def reload(self) -> dict[int, Matrix]:
         """Find the matrices, and those that can be shared; return all by their address."""
-        for old in (self._divisible, self._shared, self._planes):  # first: their weights may be unmapped
+        for old in (self._divisible, self._shared, self._groups_of):  # first: their weights may be unmapped
             old.clear()
         groups = self._groups()
         self._matrices = {matrix.address: matrix for group in groups for matrix in group}
@@ -82,7 +83,7 @@ class AnswerProducts:
     def _multiply(self, node: GgmlTensor) -> None:
         address = node.src[0]
         if address not in self._ready:
-            rows, matrix = GgmlTensor.from_address(node.src[1]).rows(), (self._matrices or {})[address]
+            rows, matrix = node.source(1).rows(), (self._matrices or {})[address]
             if self._leader is not None and (group := self._shared.get(address)):
                 results = self._leader.products_of(group, rows)
                 self._ready = {each.address: result for each, result in zip(group, results, strict=True)}

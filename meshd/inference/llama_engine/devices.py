@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import importlib.util
 import json
 import os
 import re
@@ -19,8 +18,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd.device import Gpu
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.location import library_file, library_folder
 
-_DEDICATED, _INTEGRATED = 1, 2  # ggml_backend_dev_type
+_CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # ggml_backend_dev_type
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # as ``--device`` names them
 _FEATURES: Final = (
     # Linux's name, the library's name, what its absence costs
@@ -32,16 +33,28 @@ _FEATURES: Final = (
 
 
 def _libraries() -> Path:
-    """The folder of ``llama-cpp-python``'s shared libraries, or that package's override."""
-    package = importlib.util.find_spec("llama_cpp")
-    return Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(str(package and package.origin)).parent / "lib")
+    if (folder := library_folder()) is None:
+        raise FileNotFoundError("llama.cpp is not installed here: run `meshd install`")
+    return folder
 
 
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
     """Load one of llama.cpp's libraries."""
-    names = (f"lib{name}.so", f"lib{name}.dylib", f"{name}.dll")
-    return ctypes.CDLL(str(next(path for path in _libraries().iterdir() if path.name in names)))
+    return ctypes.CDLL(str(library_file(_libraries(), name)))
+
+
+@functools.cache
+def load_backends() -> None:
+    """Start the library. An official build picks its kernels now, from the files beside it. Raises EngineFailed.
+
+    Left to itself, it would look for them beside Python and in the current folder, and run what it finds there.
+    """
+    if not backend_call("reg_count", ctypes.c_size_t):
+        backend_call("load_all_from_path", None, os.fsencode(_libraries()))
+    if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
+        raise EngineFailed(f"llama.cpp in {_libraries()} has no kernels for this processor: run `meshd install`")
+    shared_library("llama").llama_backend_init()
 
 
 def llama_may_have_gpus() -> bool:
@@ -63,7 +76,7 @@ def backend_call(name: str, result: Any, *arguments: Any) -> Any:
 
 def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
     """Each GPU, with the library's handle of it."""
-    shared_library("llama").llama_backend_init()
+    load_backends()
     for index in range(backend_call("dev_count", ctypes.c_size_t)):
         handle = ctypes.c_void_p(backend_call("dev_get", ctypes.c_void_p, ctypes.c_size_t(index)))
         kind = backend_call("dev_type", ctypes.c_int, handle)

@@ -1,8 +1,8 @@
 """llama.cpp bindings: a loaded slice, and a context that computes rows.
 
-Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave mid-graph through the public
-evaluation callback (`tap.c`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file
-that does not load, MemoryError for a context that does not fit.
+Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave in the middle of the graph
+(`graph.py`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file that does not load,
+MemoryError for a context that does not fit.
 """
 
 from __future__ import annotations
@@ -10,39 +10,24 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-import subprocess
-import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import gguf
-import llama_cpp as lib
 import numpy as np
 
 from meshd.errors import EngineFailed, ModelRefused
-from meshd.inference.llama_engine.devices import gpus, shared_library
-from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, product_operator
+from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.devices import gpus, load_backends
+from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function
+from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 
 VERSION: Final = str(lib.__version__)
-F32, F16 = 0, 1
-"""The library's ids of KV cache types."""
 
-_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
-_MULTIPLY = ctypes.CFUNCTYPE(None, _ADDRESS)
 _MANY: Final = 1 << 30
-
-
-class _Tap(ctypes.Structure):
-    """``struct tap`` of tap.c."""
-
-    _fields_ = [
-        *((name, _ADDRESS) for name in ("name", "bytes", "get", "set")),
-        ("multiply", _MULTIPLY),
-        *((name, ctypes.c_char_p) for name in ("entry", "exit")),
-        *((name, _ADDRESS) for name in ("rows", "weights", "skipped")),
-        *((name, _SIZE) for name in ("size", "seen", "goes_on", "count", "product")),
-    ]
 
 
 class _Traits(ctypes.Structure):
@@ -58,9 +43,7 @@ class _Traits(ctypes.Structure):
 
 @functools.cache
 def _traits(kind: int) -> Any:
-    ggml = shared_library("ggml-base")
-    ggml.ggml_get_type_traits.restype = ctypes.POINTER(_Traits)
-    return ggml.ggml_get_type_traits(kind).contents
+    return function("get_type_traits", ctypes.POINTER(_Traits), ctypes.c_int)(kind).contents
 
 
 def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
@@ -74,37 +57,16 @@ def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
     return out
 
 
-class _Steps:
-    """ggml's functions for a node of the compute graph."""
-
-    def __init__(self) -> None:
-        ggml = shared_library("ggml-base")
-        self.name, self.bytes = ggml.ggml_get_name, ggml.ggml_nbytes
-        self.get, self.set = ggml.ggml_backend_tensor_get, ggml.ggml_backend_tensor_set
-        self.name.restype, self.bytes.restype = ctypes.c_char_p, _SIZE
-        self.name.argtypes = self.bytes.argtypes = [_ADDRESS]
-        self.get.argtypes = self.set.argtypes = [_ADDRESS, _ADDRESS, _SIZE, _SIZE]
-
-    def addresses(self) -> list[Any]:
-        return [ctypes.cast(function, _ADDRESS) for function in (self.name, self.bytes, self.get, self.set)]
-
-
 @functools.cache
-def _native_tap() -> Any:
-    """The C callback, compiled on first use; None without a compiler."""
-    source = Path(__file__).with_name("tap.c")
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # Windows keeps a loaded library
-        binary = Path(folder) / "tap.so"
-        try:
-            command = ["cc", "-O2", "-shared", "-fPIC", "-o", str(binary), str(source)]
-            subprocess.run(command, check=True, capture_output=True)  # noqa: S603  # our own source
-            return ctypes.CDLL(str(binary)).tap
-        except (OSError, subprocess.CalledProcessError):
-            return None
+def start() -> None:
+    """Make the library ready for use."""
+    lib.llama_log_set(_QUIET, None)
+    load_backends()
 
 
 def describe() -> str:
     """The library's version and the processor's features that it uses."""
+    start()
     return f"{VERSION} {lib.llama_print_system_info().decode()}"
 
 
@@ -113,8 +75,7 @@ class Model:
     ``gpu`` names the GPU that gets all layers. ``weights`` False loads only the vocabulary."""
 
     def __init__(self, path: Path, *, repacked: bool = False, gpu: str = "", weights: bool = True) -> None:
-        lib.llama_log_set(_QUIET, None)
-        lib.llama_backend_init()
+        start()
         found = [(each.model, handle) for each, handle in gpus() if each.name == gpu] if gpu else []
         if gpu and not found:
             raise EngineFailed(f"llama.cpp does not find the GPU {gpu} any more")
@@ -126,7 +87,7 @@ class Model:
         options.use_extra_bufts, options.vocab_only = repacked, not weights
         self.handle = lib.llama_model_load_from_file(os.fsencode(path), options)
         if not self.handle:
-            raise ModelRefused(f"llama.cpp does not load {path.name}: {_last_words()}")
+            raise ModelRefused(f"llama.cpp does not load {path.name}: {_last_error()}")
         self.width = int(lib.llama_model_n_embd(self.handle))
         self._vocabulary = lib.llama_model_get_vocab(self.handle)
         self.vocabulary = int(lib.llama_vocab_n_tokens(self._vocabulary))
@@ -155,115 +116,65 @@ class Model:
 
 
 class Context:
-    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows."""
+    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows.
 
-    def __init__(self, model: Model, *, cells: int, sessions: int, rows: int, threads: int, kv_type: int) -> None:
+    With a ``backend``, meshd computes the library's graphs on it, and ``nodes`` are those of a pass of one row. Without one the
+    library computes, on ``threads`` threads or on the model's GPU.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        *,
+        cells: int,
+        sessions: int,
+        rows: int,
+        threads: int,
+        kv_type: int,
+        backend: CpuBackend | None,
+    ) -> None:
         self.cells = cells
-        self._width, self._vocabulary = model.width, model.vocabulary
-        self._steps = _Steps()
-        self._tap = _Tap(*self._steps.addresses(), _MULTIPLY(self._multiply), b"", b"")
-        self._detour: Detour | None = None
-        self._failure: Exception | None = None
+        runner = GraphRunner(backend) if backend else None
+        self._evaluator: Evaluator = runner or GraphTap()
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
         options.n_seq_max, options.n_outputs_max = sessions, rows
-        options.n_threads = options.n_threads_batch = threads
+        options.n_threads = options.n_threads_batch = 1 if runner else threads
         options.flash_attn_type = _flash_attention(kv_type, model.gpu_model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
         options.swa_full = True  # keep tokens outside the sliding window, for rollback
-        kind, native = lib.ggml_backend_sched_eval_callback, _native_tap()
-        # Keep references to the callback and the tap: the library holds only their addresses.
-        self._callback = ctypes.cast(native, kind) if native else kind(self._see)
-        options.cb_eval, options.cb_eval_user_data = self._callback, ctypes.addressof(self._tap)
+        # Keep a reference to the callback: the library holds only its address.
+        options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no room for the keys and values of {cells} tokens")
         self._memory = lib.llama_get_memory(self._handle)
-        # Allocate once: each pass evicts Python from the CPU caches, so every line is costly.
-        self._batch = lib.llama_batch_init(rows, 0, 1)
-        for row in range(rows):
-            self._batch.token[row], self._batch.n_seq_id[row] = 0, 1
-        self._rows: Array = np.empty((rows, self._width), np.float32)
-        self._tap.rows = self._rows.ctypes.data
+        self._batch = lib.llama_batch_ext_init(self._handle)
+        self.nodes: list[GgmlTensor] = []
+        if runner is not None:
+            self.nodes = runner.prepare(partial(self._process, [0], [0], [True]))
+            lib.llama_memory_clear(self._memory, False)
 
     def run(
-        self,
-        rows: Array,
-        sequences: list[int],
-        positions: list[int],
-        *,
-        entry: str,
-        leave: str,
-        wanted: list[bool],
-        goes_on: bool,
-        detour: Detour | None = None,
+        self, what: Pass, rows: Array, sequences: list[int], positions: list[int], wanted: list[bool]
     ) -> Array | None:
-        """Run one pass, injecting float32 ``rows`` as the result of the graph node ``entry``. Returns the result of node
-        ``leave``, or the logits of the ``wanted`` rows if ``leave`` is "". If the pool is full, returns None and changes nothing.
-        ``goes_on`` also computes the layers after ``leave``."""
+        """Run one pass of float32 ``rows``. The last layer computes only the rows that are ``wanted``. If the pool is full,
+        returns None and changes nothing."""
+        return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted))
+
+    def _process(self, sequences: list[int], positions: list[int], wanted: list[bool]) -> bool:
         batch = self._batch
-        batch.n_tokens = n = len(rows)
-        self._rows[:n] = rows
-        self._tap.entry, self._tap.exit = entry.encode(), leave.encode()
-        self._tap.size, self._tap.seen, self._tap.goes_on = rows.nbytes, 0, goes_on
-        for row in range(n):
-            batch.seq_id[row][0], batch.pos[row], batch.logits[row] = sequences[row], positions[row], wanted[row]
-        self._detour, self._failure = detour, None
-        self._tap.product = 0 if detour is None else product_operator()
-        if detour is not None:
-            self._tap.weights, self._tap.count = detour.address, len(detour.weights or ())
-        code = lib.llama_decode(self._handle, batch)
-        if self._failure is not None:
-            raise self._failure
-        if code == 1:
-            return None
-        if code != 0 or self._tap.seen != (3 if leave else 1):
-            raise EngineFailed(f"llama.cpp did not compute {n} rows from {entry} to {leave or 'the logits'} ({code})")
-        if leave:
-            return self._rows[:n].copy()
-        shape = sum(wanted), self._vocabulary
-        logits: Array = np.empty(shape, np.float32)
-        if shape[0]:
-            ctypes.memmove(logits.ctypes.data, lib.llama_get_logits(self._handle), logits.nbytes)
-        return logits
-
-    def _multiply(self, step: int) -> None:
-        node = GgmlTensor.from_address(step)
-        try:
-            if self._detour is not None and all(node.ne):  # the last layer may have no rows
-                self._detour.multiply(node)
-        except Exception as error:  # noqa: BLE001  # it cannot pass through the library; `run` raises it
-            self._failure = error
-            node.rows()[:] = 0.0
-
-    def _detoured(self, step: int) -> bool:
-        if self._detour is None or not self._tap.product:
-            return False
-        node, weights = GgmlTensor.from_address(step), self._detour.weights
-        return node.op == self._tap.product and (weights is None or node.src[0] in weights)
-
-    def _see(self, step: int, ask: bool, _data: int) -> bool:
-        """tap.c in Python."""
-        tap, name = self._tap, self._steps.name(step)
-        if ask and self._detoured(step):
-            GgmlTensor.from_address(step).op, tap.skipped = 0, step
-            return True
-        if step == tap.skipped:
-            GgmlTensor.from_address(step).op, tap.skipped = tap.product, None
-            self._multiply(step)
-        enters, leaves = name == tap.entry, name == tap.exit
-        if ask:
-            return enters or leaves
-        if not (enters or leaves) or self._steps.bytes(step) != tap.size:
-            return True
-        if enters:
-            self._steps.set(step, tap.rows, 0, tap.size)
-            tap.seen |= 1
-            return True
-        self._steps.get(step, tap.rows, 0, tap.size)
-        tap.seen |= 2
-        return bool(tap.goes_on)
+        lib.llama_batch_ext_clear(batch)
+        for sequence, position, output in zip(sequences, positions, wanted, strict=True):
+            row = lib.llama_batch_ext_add_token(batch, sequence, 0)  # any token: its embedding is replaced
+            lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
+            if output:
+                lib.llama_batch_ext_set_output_logits(batch, row, True)
+        code = lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch)
+        if code not in (0, 1):
+            raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {_last_error()}")
+        return bool(code == 0)
 
     def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
         """Free a sequence's cells from position ``start`` on, up to ``end`` if given, unless another sequence shares them."""
@@ -286,7 +197,7 @@ class Context:
 
     def close(self) -> None:
         """Free the memory."""
-        lib.llama_batch_free(self._batch)
+        lib.llama_batch_ext_free(self._batch)
         lib.llama_free(self._handle)
 
 
@@ -306,7 +217,7 @@ def _note(_level: int, text: bytes, _data: int) -> None:
     del _lines[:-8]
 
 
-def _last_words() -> str:
+def _last_error() -> str:
     return next((line for line in reversed(_lines) if "error" in line), "it gives no reason")
 
 

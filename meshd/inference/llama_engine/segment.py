@@ -12,15 +12,17 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.copy_store import StateRows
-from meshd.inference.llama_engine.library import F16, F32, Context, Model, widen
+from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
+from meshd.inference.llama_engine.graph import LOGITS, Pass
+from meshd.inference.llama_engine.library import Context, Model, widen
+from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import PASS_ROWS, Pool, PoolShape
-from meshd.inference.llama_engine.products import Array, Detour, GgmlTensor, Matrix, matrix_of
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, remove_unused, write_slice
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.models.gguf.architectures import (
@@ -49,6 +51,7 @@ class SegmentSettings:
     gpu: str
     sequences: int
     threads: int
+    backend: CpuBackend | None
     kv_type: int
     most_cells: int
     repacked: bool
@@ -123,24 +126,24 @@ class Segment:
         wanted: list[bool] | None,
         *,
         head_only: bool = False,
-        detour: Detour | None = None,
+        matmul: MatmulPlan | None = None,
     ) -> Array:
-        """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones. If
-        ``layers`` start mid-segment, earlier layers are computed and discarded. ``head_only``: the rows are already the last
-        layer's output."""
+        """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
+        ``head_only``: the rows are already the last layer's output."""
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
-        leave = self._result_of(end) if wanted is None else ""
+        leave = self._result_of(end) if wanted is None else LOGITS
         # The slice's last layer computes only rows whose result is asked for.
         flags = [end == self.layers.end] * len(rows) if wanted is None else wanted
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
-        goes_on = bool(self._rules.recurrent) and end < self.layers.end
-        how: dict[str, Any] = {"entry": entry, "leave": leave, "wanted": flags, "goes_on": goes_on, "detour": detour}
+        recurrent = bool(self._rules.recurrent)
+        earlier = recurrent or entry == self._rules.embedding  # before the first layer there is nothing to save
+        what = Pass(entry, leave, earlier, recurrent and end < self.layers.end, matmul)
         try:
-            out = self._context.run(rows, sequences, positions, **how)
+            out = self._context.run(what, rows, sequences, positions, flags)
             if out is None:
                 self.pool.make_room(len(rows))
-                out = self._context.run(rows, sequences, positions, **how)
+                out = self._context.run(what, rows, sequences, positions, flags)
         finally:  # a pass that failed may have left its cells, which `forget` must know
             self.pool.added(sequences)
         if out is None:
@@ -154,25 +157,20 @@ class Segment:
 
     @cached_property
     def matrices(self) -> list[list[Matrix]]:
-        """Its weights in groups that multiply the same rows, in the order of their use. A pass that skips all products finds
-        them."""
+        """Its weights in groups that multiply the same rows, in the order of their use."""
         groups: dict[int, list[Matrix]] = {}
         layers = dict(zip(self._blocks, range(self.layers.start, self.layers.end), strict=True))
         ends = self.layers.end == layer_count(self._settings.metadata)
-
-        def note(node: GgmlTensor) -> None:
-            node.rows()[:] = 0.0
-            block = _BLOCK.fullmatch(name := GgmlTensor.from_address(node.src[0]).name.decode())
+        for node in self._context.nodes:
+            if node.op != operator("MUL_MAT"):
+                continue
+            block = _BLOCK.fullmatch(name := node.source(0).name.decode())
             if block and int(block[1]) in layers:
                 matrix = matrix_of(node, f"blk.{layers[int(block[1])]}.{block[2]}", layers[int(block[1])])
             else:
                 matrix = matrix_of(node, "output.weight", self.layers.end - 1) if ends and name in _HEADS else None
             if matrix is not None:
                 groups.setdefault(node.src[1], []).append(matrix)
-
-        row: Array = np.zeros((1, self._model.width), np.float32)
-        self.run(self.layers, row, [self._passing], [0], [True] if ends else None, detour=Detour(note))
-        self.pool.forget(self._passing)
         return list(groups.values())
 
     # --- copies -------------------------------------------------------------------------------------------------------
@@ -233,6 +231,7 @@ class Segment:
             sessions=self._settings.sequences,
             rows=PASS_ROWS,
             threads=self._settings.threads,
+            backend=self._settings.backend,
             kv_type=self._settings.kv_type,
         )
 

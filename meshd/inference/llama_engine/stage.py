@@ -2,11 +2,12 @@
 
 Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
 row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start (the last may be shorter).
-Decode rows are batched, but get the single-row kernels (`products.py`). If steps align with blocks, a row's result
+Decode rows are batched, but get the single-row kernels (`matmul.py`). If steps align with blocks, a row's result
 depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `pool.py`.
 
-A slice cannot run partially, but routes need that: a node with 0..30 may replace one with 15..30. The layers are therefore held
-as segments, cut at the boundaries of other nodes' ranges and run in sequence.
+Routes may need a part of the layers: a node with 0..30 may replace one with 15..30. On the processor the others are left out of
+the pass. A GPU and recurrent layers cannot do that, so there the layers are held as segments, cut at the boundaries of other
+nodes' ranges and run in sequence.
 
 Single-threaded. Rows are float32.
 """
@@ -31,9 +32,11 @@ from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHel
 from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.devices import unused_features
-from meshd.inference.llama_engine.library import F16, F32, VERSION, describe, widen
+from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
+from meshd.inference.llama_engine.kv_layout import buffers_are_known
+from meshd.inference.llama_engine.library import VERSION, describe, start, widen
+from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
-from meshd.inference.llama_engine.products import MOST_ROWS, Array, Matrix, product_operator
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.stage import Item
@@ -58,10 +61,11 @@ _SPARE_SEQUENCES: Final = 5  # `GONE`, replication, stateless calls, and a copy 
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
-"""Candidate decode batch sizes; the first batch-invariant one is used. Two kinds of product cannot be given the single-row
-kernels: experts in K- and I-quants change theirs at 8 rows, and some repacked types at 4."""
-_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")
-"""Types that x86 computes fast only if their weights are repacked; ARM needs that for most."""
+"""Candidate decode batch sizes; the first batch-invariant one is used. Products with experts cannot be given the single-row
+kernels, and in K- and I-quants they change theirs at 8 rows."""
+_REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
+"""Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
+_RELEASED_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")  # the models that released nodes repack on x86
 _RECORDING_BYTES: Final = 64 * MB
 
 
@@ -167,12 +171,20 @@ class LlamaStage:
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
         self.before_growth: Callable[[], None] = lambda: None
-        repacked = not exact or facts.dtype in _REPACKED or platform.machine().lower() in ("aarch64", "arm64")
+        always = not exact or platform.machine().lower() in ("aarch64", "arm64")
+        repacked = always or not _REPACKED.isdisjoint(facts.types.values())
+        # An arithmetic that released nodes have too keeps its name.
+        self._kernels = ("repacked",) if repacked and not always and facts.dtype not in _RELEASED_REPACKED else ()
+        start()
+        self._backend = CpuBackend(threads)
+        self._own_graphs = not gpu and tensors_are_known()
+        self._skips_layers = self._own_graphs and self.packs
         settings = SegmentSettings(
             metadata,
             gpu,
             sessions + _SPARE_SEQUENCES,
             threads,
+            self._backend if self._own_graphs else None,
             kv_type,
             self._most_cells,
             repacked,
@@ -180,7 +192,8 @@ class LlamaStage:
             temporary or precise,
             lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
         )
-        edges = [layers.start, *sorted({cut for cut in cuts if layers.start < cut < layers.end}), layers.end]
+        inner = set() if self._skips_layers else {cut for cut in cuts if layers.start < cut < layers.end}
+        edges = [layers.start, *sorted(inner), layers.end]
         self._segments = Segments(folder, edges, settings, progress)
         self.entered = layers.start  # where a session last began within the layers
         self._free = list(range(GONE + 1, settings.sequences - 1))
@@ -189,16 +202,16 @@ class LlamaStage:
         self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
         experts = (kind for name, kind in facts.types.items() if "_exps" in name)
         tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in experts)
-        self._precise, self._repacked = precise, repacked
+        self._precise = precise
         self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
-        self.pairs = not (gpu or precise) and bool(product_operator())
-        self._products = AnswerProducts(self._matrices, threads, exact=self.deterministic)
+        self.pairs = self._own_graphs and not precise
+        self._products = AnswerProducts(self._matrices, self._backend, exact=self.deterministic)
 
     @property
     def arith(self) -> str:
         """The arithmetic's name: the same on nodes whose rows are equal bit for bit."""
         return hashlib.sha256(
-            repr((describe(), self._segments.first.gpu_model, PASS_ROWS, self.deterministic)).encode()
+            repr((describe(), self._segments.first.gpu_model, PASS_ROWS, self.deterministic, *self._kernels)).encode()
         ).hexdigest()[:12]
 
     def charge_for(self, tokens: int) -> int:
@@ -230,11 +243,17 @@ class LlamaStage:
 
     def rest(self) -> bool:
         self._keep_limit()
+        if self._skips_layers:
+            return False
         self._segments.prepare_cut(self.entered)
         with self._products.lock:
             if cut := self._segments.finish_cut():
                 self._products.reload()
         return cut
+
+    def use_threads(self, threads: int) -> None:
+        with self._products.lock:
+            self._backend.use_threads(threads)
 
     def pair(self, message: Message) -> Message | None:
         """`worker.stage.PairingStage.pair`."""
@@ -338,6 +357,7 @@ class LlamaStage:
         self._products.close()
         for segment in self._segments:
             segment.close()
+        self._backend.close()
 
     def _through(
         self, layers: LayerRange, items: Sequence[Item], rows: Array, wanted: list[bool] | None, **how: bool
@@ -349,10 +369,10 @@ class LlamaStage:
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
         with self._products.lock:
             answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
-            detour = self._products.detour(len(rows)) if answers else None
+            matmul = self._products.plan(len(rows)) if answers else None
             for segment in self._segments_of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
-                rows = segment.run(layers, rows, sequences, positions, here, detour=detour, **how)
+                rows = segment.run(layers, rows, sequences, positions, here, matmul=matmul, **how)
         return rows
 
     # --- worker.copies.CopyingStage -----------------------------------------------------------------------------------
@@ -469,17 +489,30 @@ class LlamaStage:
         self._measure_speed(rows)
         if model := self._segments.first.gpu_model:
             self._measure_speed(rows)  # the first run compiled the kernels
-            return [f"on a GPU ({model}) the last bits of a row depend on its company: a recovery may change tokens"]
+            return [f"on a GPU ({model}) the last bits of a row depend on its batch: a recovery may change tokens"]
         if self.deterministic:
-            self._limit_company(rows, logits=False)
-            # Separately: the head rounds its input, hiding differences in the layers. As planes it needs no trial.
-            if self.layers.end == self.num_layers and (self._repacked or not self.pairs):
-                self._limit_company(rows, logits=True)
-        slow = ["llama.cpp rounds otherwise for several rows: answers are computed one row at a time"]
-        warnings = (slow if self._answer_rows == 1 else []) + unused_features(describe(), device.processor_features())
+            self._limit_batch(rows, logits=False)
+            # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
+            if self.layers.end == self.num_layers and not self.pairs:
+                self._limit_batch(rows, logits=True)
+        warnings = self._fallbacks() + unused_features(describe(), device.processor_features())
         if (over := self._state_bytes - self._kv_bytes * 3 // 4) >= MB:
             warnings.append(f"the states of recurrent layers take {over // MB} MB beyond this node's --capacity-mb")
         return warnings
+
+    def _fallbacks(self) -> list[str]:
+        """What costs speed, because this build is not as expected."""
+        other, cure = (
+            "this build of llama.cpp has other insides than meshd knows",
+            "`meshd install` brings the right one",
+        )
+        found = {
+            "llama.cpp rounds otherwise for several rows: answers are computed one row at a time": self._answer_rows
+            == 1,
+            f"{other} (tensors): batches and long conversations are slower; {cure}": not tensors_are_known(),
+            f"{other} (buffers): long conversations are slower; {cure}": not buffers_are_known(),
+        }
+        return [warning for warning, applies in found.items() if applies]
 
     def _measure_speed(self, rows: Array) -> None:
         layers = self._segments.first.layers
@@ -495,7 +528,7 @@ class LlamaStage:
         self.layer_ms_64 = layer_ms(PASS_ROWS)
         self.layer_ms_1 = sorted(layer_ms(1) for _ in range(3))[1]
 
-    def _limit_company(self, rows: Array, *, logits: bool) -> None:
+    def _limit_batch(self, rows: Array, *, logits: bool) -> None:
         """Shrink the batch until rows equal those computed alone. Tests all layers, because their types differ."""
 
         def answer(state: LlamaState, n: int) -> Array:

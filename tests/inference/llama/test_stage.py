@@ -12,7 +12,8 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.dtypes import DTYPES  # after the check for the extra
+from meshd import device  # after the check for the extra
+from meshd.dtypes import DTYPES
 from meshd.errors import NeedRows
 from meshd.inference.llama_engine.library import widen
 from meshd.inference.llama_engine.stage import LlamaStage, LlamaState
@@ -25,6 +26,7 @@ from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf, whole_logits
 
 pytestmark = pytest.mark.gguf
 
+REPACKS = bool({"avx2", "asimddp"} & device.processor_features())
 PROMPT, ANSWER = 70, 10
 IDS = np.random.default_rng(3).integers(3, len(TOKENS), PROMPT + ANSWER).tolist()
 
@@ -118,6 +120,37 @@ def test_a_part_of_a_stage_is_the_same_as_a_stage_of_its_own(llama: tuple[Path, 
     stage.close()
 
 
+def test_layers_before_a_part_are_not_computed(llama, monkeypatch):
+    from meshd.inference.llama_engine import graph
+
+    stage, computed = LlamaStage(llama[0], LayerRange(0, 6), threads=1, kv_bytes=32 * MB), []
+    monkeypatch.setattr(graph, "Graph", lambda nodes, make=graph.Graph: computed.extend(nodes) or make(nodes))
+    stage.forward(LayerRange(3, 5), np.ones((2, stage.hidden_size), np.float32))
+    weights = {node.source(index).name.decode() for node in computed for index in (0, 1) if node.src[index]}
+    assert {name.split(".")[1] for name in weights if name.startswith("blk.")} == {"3", "4"}
+    stage.close()
+
+
+def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkeypatch):
+    """So copies pass between this layout and the library's, which released nodes and GPUs have."""
+
+    def after_two_sessions():
+        chain = Chain(llama[0], 6)
+        (stage,), one, other = chain.stages, chain.states(), chain.states()
+        chain.step((one, IDS[:PROMPT]), (other, IDS[:PROMPT]))
+        for token in IDS[PROMPT:]:  # their cells alternate
+            chain.step((one, [token]), (other, [3]))
+        context = stage._segments.first.pool.context
+        found = context._evaluator._cache, context.read_sequence(one[0].sequence).tobytes()
+        chain.close()
+        return found
+
+    cache, state = after_two_sessions()
+    assert len(cache._heads) == 12
+    monkeypatch.setattr("meshd.inference.llama_engine.graph.buffers_are_known", lambda: False)
+    assert after_two_sessions() == (None, state)
+
+
 @pytest.mark.parametrize(("kind", "threads", "times"), [("Q4_K_M", 1, 200), ("Q8_0", 2, 25), ("Q4_0", 1, 25)])
 def test_sessions_that_begin_and_end_beside_it_change_nothing(
     tmp_path: Path, kind: str, threads: int, times: int
@@ -137,7 +170,7 @@ def test_sessions_that_begin_and_end_beside_it_change_nothing(
         draft, more = numbers.integers(3, len(TOKENS), (2, 5)).tolist()
         beside = [(guest, more[:1]) for guest in guests if guest is not comes]
         got.append(chain.step((comes, draft), *beside[:4], (states, [token]), *beside[4:])[5])
-    truth = whole_logits(source, ids, prompt=PROMPT, repacked=kind == "Q4_0")
+    truth = whole_logits(source, ids, prompt=PROMPT, repacked=kind != "Q8_0")
     np.testing.assert_array_equal(np.concatenate(got), truth)
     chain.close()
 
@@ -181,38 +214,34 @@ def test_the_stage_finds_itself_exact_and_measures_its_speed(llama: tuple[Path, 
     stage.close()
 
 
-def test_answers_are_computed_so_few_at_once_that_company_changes_no_bit(
+def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a build whose products cannot be taken out of the graph."""
-    monkeypatch.setattr("meshd.inference.llama_engine.stage.product_operator", lambda: 0)
+    monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", lambda: False)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M"), tmp_path / "m")
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
     stage._answer_rows = 32  # too many for K-quants
-    assert stage.measure() == []
-    assert stage._answer_rows == 7
+    (warning,) = stage.measure()
+    assert "other insides" in warning
+    assert stage._answer_rows == (3 if REPACKS else 7)
     monkeypatch.setattr("meshd.inference.llama_engine.stage._ANSWER_ROWS", (32, 16, 1))
     stage._answer_rows = 32
-    (warning,) = stage.measure()
+    warning, _ = stage.measure()
     assert "one row at a time" in warning
     assert (stage._answer_rows, stage.deterministic) == (1, True)
     stage.close()
 
 
-@pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize(
     ("architecture", "kind"),
     [("llama", "Q4_K_M"), ("qwen3", "F16"), ("qwen3moe", "Q8_0"), ("qwen3moe", "Q4_K_M"), ("qwen35", "BF16")],
 )
-def test_types_whose_kernel_depends_on_the_batch_are_batched_all_the_same(
-    tmp_path, monkeypatch, architecture, kind, native
-):
+def test_types_whose_kernel_depends_on_the_batch_are_batched_all_the_same(tmp_path, monkeypatch, architecture, kind):
     most = 7 if (architecture, kind) == ("qwen3moe", "Q4_K_M") else 16
-    if not native:
-        monkeypatch.setattr("meshd.inference.llama_engine.library._native_tap", lambda: None)
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture, kind=kind, layers=4)
     chain = Chain(stored(source, tmp_path / "m"), 4, threads=2)
-    (stage,), truth = chain.stages, whole_logits(source, IDS, prompt=PROMPT)
+    (stage,), truth = chain.stages, whole_logits(source, IDS, prompt=PROMPT, repacked=kind == "Q4_K_M")
     assert (stage.measure(), stage._answer_rows) == ([], most)
     sessions = [chain.states() for _ in range(3)]
     for states in sessions:
@@ -229,11 +258,11 @@ def test_an_error_in_a_product_fails_its_step_and_no_later_one(tmp_path, monkeyp
     states = chain.states()
     chain.step((states, IDS[:PROMPT]))
     with monkeypatch.context() as broken:
-        broken.setattr("meshd.inference.llama_engine.products.Multiplier.product", lambda *_: 1 / 0)
+        broken.setattr("meshd.inference.llama_engine.ggml.CpuBackend.compute", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             chain.step((states, IDS[PROMPT:]))
     np.testing.assert_array_equal(
-        chain.step((states, IDS[PROMPT:]))[0], whole_logits(source, IDS, prompt=PROMPT)[PROMPT:]
+        chain.step((states, IDS[PROMPT:]))[0], whole_logits(source, IDS, prompt=PROMPT, repacked=True)[PROMPT:]
     )
     chain.close()
 
@@ -250,10 +279,10 @@ def test_fast_settings_answer_nearly_the_same_and_have_another_name(llama: tuple
     fast.close()
 
 
-def test_the_callback_in_python_does_the_same(llama: tuple[Path, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    from meshd.inference.llama_engine import library
-
-    monkeypatch.setattr(library, "_native_tap", lambda: None)
+@pytest.mark.parametrize("unknown", ["stage.tensors_are_known", "graph.buffers_are_known"])
+def test_a_build_with_other_insides_computes_the_same(llama, monkeypatch, unknown):
+    """The first is also how a GPU computes."""
+    monkeypatch.setattr(f"meshd.inference.llama_engine.{unknown}", lambda: False)
     chain = Chain(llama[0], 3, 6)
     (got,) = chain.step((chain.states(), IDS))
     np.testing.assert_array_equal(got, llama[1])

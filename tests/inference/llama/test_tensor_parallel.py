@@ -49,7 +49,7 @@ def model(tmp_path_factory):
 
 def model_in(folder, architecture="llama", **more):
     source = tiny_gguf(folder / "tiny.gguf", architecture, **more)
-    truth = whole_logits(source, IDS, prompt=PROMPT, repacked=more.get("kind") == "Q4_0")
+    truth = whole_logits(source, IDS, prompt=PROMPT, repacked=more.get("kind") in ("Q4_0", "Q4_K_M"))
     return SimpleNamespace(folder=stored(source, folder / "m"), truth=truth)
 
 
@@ -179,7 +179,8 @@ def test_the_leader_goes_on_alone_when_the_partner_ends(model):
         answers_right(ours, model)
 
 
-def test_a_pairing_survives_a_new_cut_on_both_sides(model):
+def test_a_pairing_survives_a_new_cut_on_both_sides(tmp_path):
+    model = model_in(tmp_path, "qwen35")  # only recurrent layers need a cut
     with stages(model) as (ours, other):
         pair(ours, other)
         for stage, layer in ((ours, 1), (other, 2)):

@@ -1,0 +1,158 @@
+"""ggml bindings: its tensors, its graphs, and its backend for the processor.
+
+The structure of a tensor is public in ggml.h, but the library offers no accessors for most of it. So it is mirrored here, and
+`tensors_are_known` checks at run time that this build has it. Errors: EngineFailed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import weakref
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.devices import backend_call, shared_library
+
+Array = Any  # numpy has no types of its own here, see pyproject.toml
+
+F32, F16 = 0, 1
+"""The library's ids of these types."""
+COMPUTE: Final = 16  # the flag of a node that is to be computed
+
+_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_OPERATORS: Final = 96  # the library has at least so many
+
+
+class GgmlTensor(ctypes.Structure):
+    """``struct ggml_tensor``: ``ne`` is the shape from the innermost dimension on, ``nb`` the strides in bytes."""
+
+    _fields_ = [
+        ("type", ctypes.c_int),
+        ("buffer", _ADDRESS),
+        ("ne", ctypes.c_int64 * 4),
+        ("nb", _SIZE * 4),
+        ("op", ctypes.c_int),
+        ("op_params", ctypes.c_int32 * 16),
+        ("flags", ctypes.c_int32),
+        ("src", _ADDRESS * 10),
+        ("view_src", _ADDRESS),
+        ("view_offs", _SIZE),
+        ("data", _ADDRESS),
+        ("name", ctypes.c_char * 64),
+        ("extra", _ADDRESS),
+        ("padding", ctypes.c_char * 8),
+    ]
+
+    def rows(self) -> Array:
+        """Its float32 values as ``[n, width]``: a view where they are contiguous, as a product's result is."""
+        if not all(self.ne):
+            return np.empty((0, self.ne[0]), np.float32)
+        size = sum((count - 1) * stride for count, stride in zip(self.ne, self.nb, strict=True)) + 4
+        memory = (ctypes.c_char * size).from_address(self.data)
+        return np.ndarray(self.ne[::-1], np.float32, memory, strides=self.nb[::-1]).reshape(-1, self.ne[0])
+
+    def source(self, index: int) -> GgmlTensor:
+        """An operand of this node."""
+        return GgmlTensor.from_address(self.src[index])
+
+    def reshaped(self, shape: Sequence[int], strides: Sequence[int]) -> GgmlTensor:
+        """A copy of this description, in which the same memory has another form."""
+        copy = GgmlTensor.from_buffer_copy(self)
+        copy.ne[:], copy.nb[:] = shape, strides
+        return copy
+
+    def with_sources(self, sources: dict[int, GgmlTensor]) -> GgmlTensor:
+        """A copy of this node with other operands, which it keeps alive."""
+        copy = GgmlTensor.from_buffer_copy(self)
+        copy.sources = sources
+        for index, tensor in sources.items():
+            copy.src[index] = ctypes.addressof(tensor)
+        return copy
+
+
+class _ArenaOptions(ctypes.Structure):
+    """``struct ggml_init_params``."""
+
+    _fields_ = [("size", _SIZE), ("memory", _ADDRESS), ("no_alloc", ctypes.c_bool)]
+
+
+@functools.cache
+def function(name: str, result: Any, *arguments: Any) -> Any:
+    """``ggml_NAME``, with the types of its result and its arguments."""
+    found = shared_library("ggml-base")[f"ggml_{name}"]
+    found.restype, found.argtypes = result, arguments
+    return found
+
+
+def _arena(size: int) -> int:
+    return function("init", _ADDRESS, _ArenaOptions)(_ArenaOptions(size, None, True))
+
+
+@functools.cache
+def operator(name: str) -> int:
+    """The library's number for an operator, such as ``MUL_MAT``."""
+    name_of = function("op_name", ctypes.c_char_p, ctypes.c_int)
+    return next(number for number in range(_OPERATORS) if name_of(number) == name.encode())
+
+
+@functools.cache
+def tensors_are_known() -> bool:
+    """Whether this build's tensors are `GgmlTensor`s, and `COMPUTE` is its flag."""
+    arena = _arena(1 << 20)
+    matrix = function("new_tensor_2d", _ADDRESS, _ADDRESS, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+    left, right = (matrix(arena, F32, 8, rows) for rows in (3, 5))
+    address = function("mul_mat", _ADDRESS, _ADDRESS, _ADDRESS, _ADDRESS)(arena, left, right)
+    graph = function("new_graph", _ADDRESS, _ADDRESS)(arena)
+    function("build_forward_expand", None, _ADDRESS, _ADDRESS)(graph, address)
+    node, overhead = GgmlTensor.from_address(address), function("tensor_overhead", _SIZE)()
+    known = (
+        (node.ne[:], node.nb[1], node.src[:3], node.flags) == ([3, 5, 1, 1], 12, [left, right, None], COMPUTE)
+        and node.op == operator("MUL_MAT")
+        and function("get_name", _ADDRESS, _ADDRESS)(address) == address + GgmlTensor.name.offset
+        and address - right == overhead
+        and overhead - ctypes.sizeof(GgmlTensor) <= 32  # the header of an object
+    )
+    function("free", None, _ADDRESS)(arena)
+    return bool(known)
+
+
+class Graph:
+    """Nodes that are computed in the given order. The library fuses no operators in such a graph."""
+
+    def __init__(self, nodes: Sequence[GgmlTensor]) -> None:
+        self._nodes = nodes  # the library holds only their addresses
+        arena = _arena(function("graph_overhead_custom", _SIZE, _SIZE, ctypes.c_bool)(len(nodes), False))
+        weakref.finalize(self, function("free", None, _ADDRESS), arena).atexit = False
+        self.handle = function("new_graph_custom", _ADDRESS, _ADDRESS, _SIZE, ctypes.c_bool)(arena, len(nodes), False)
+        add = function("graph_add_node", None, _ADDRESS, _ADDRESS)
+        for node in nodes:
+            add(self.handle, ctypes.addressof(node))
+
+
+class CpuBackend:
+    """Computes graphs on the processor. One thread uses it at a time."""
+
+    def __init__(self, threads: int) -> None:
+        self._handle = _ADDRESS(backend_call("init_by_type", _ADDRESS, 0, None))
+        found = _ADDRESS(backend_call("get_device", _ADDRESS, self._handle))
+        registry = _ADDRESS(backend_call("dev_backend_reg", _ADDRESS, found))
+        setter = backend_call("reg_get_proc_address", _ADDRESS, registry, b"ggml_backend_set_n_threads")
+        self._set_threads = ctypes.CFUNCTYPE(None, _ADDRESS, ctypes.c_int)(setter)
+        self._compute = function("backend_graph_compute", ctypes.c_int, _ADDRESS, _ADDRESS)
+        self.use_threads(threads)
+
+    def use_threads(self, threads: int) -> None:
+        """Change the number of threads. No bit of a result depends on it."""
+        self._set_threads(self._handle, threads)
+
+    def compute(self, graph: Graph) -> None:
+        if status := self._compute(self._handle, graph.handle):
+            raise EngineFailed(f"llama.cpp did not compute a graph ({status})")
+
+    def close(self) -> None:
+        """Free the memory."""
+        backend_call("free", None, self._handle)

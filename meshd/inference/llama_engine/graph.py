@@ -1,0 +1,199 @@
+"""Computes a part of llama.cpp's graph: rows enter as the result of one node, and leave as the result of another.
+
+Both ways of doing so use the library's public evaluation callback, and neither needs a compiler.
+
+`GraphRunner` is for the processor. The library builds the graph and fills its inputs, but computes nothing. The runner records
+the nodes once for each shape of a pass, rewrites some (`kv_layout.py`, `matmul.py`), and computes those that are needed in one
+call. So Python does nothing for each node of a pass, and layers before the entry cost nothing.
+
+`GraphTap` is for GPUs, where the library must move tensors between devices. The library computes, and asks before every node.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Protocol
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, CpuBackend, GgmlTensor, Graph, function, operator
+from meshd.inference.llama_engine.kv_layout import HeadMajorCache, buffers_are_known
+from meshd.inference.llama_engine.matmul import MatmulPlan, in_groups
+
+LOGITS: Final = "result_output"
+"""The library's name for the last node."""
+
+_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_RECORDED: Final = 1 << 30  # a flag of ours, on the nodes of a graph that is known
+_NO_WORK: Final = ("NONE", "VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")
+
+
+@dataclass(frozen=True, slots=True)
+class Pass:
+    """What one pass computes. Rows replace the result of the node ``entry``, and the result of the node ``leave`` comes back.
+    ``earlier`` and ``later``: the nodes before and after these must be computed too."""
+
+    entry: str
+    leave: str
+    earlier: bool
+    later: bool
+    matmul: MatmulPlan | None = None
+
+
+class Evaluator(Protocol):
+    """Drives the passes of one context."""
+
+    def see(self, node: int, ask: bool, _data: int) -> bool:
+        """The library's evaluation callback."""
+        ...
+
+    def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
+        """Compute float32 ``rows``. ``process`` calls the library; if it returns False, so that nothing is done, this is None."""
+        ...
+
+
+class GraphRunner:
+    """`Evaluator` on the processor. Call `prepare` before the context holds anything."""
+
+    def __init__(self, backend: CpuBackend) -> None:
+        self._backend = backend
+        self._nodes: dict[int, GgmlTensor] = {}  # copies, by the address of the library's node
+        self._fresh: dict[int, GgmlTensor] = {}
+        self._cache: HeadMajorCache | None = None
+        self._program: _Program | None = None
+
+    def see(self, node: int, ask: bool, _data: int) -> bool:
+        if not ask:
+            return False  # skips the rest of a known graph
+        tensor = GgmlTensor.from_address(node)
+        if tensor.flags & _RECORDED:
+            return True
+        self._fresh[node] = GgmlTensor.from_buffer_copy(tensor)
+        tensor.flags = _RECORDED
+        return False
+
+    def prepare(self, process: Callable[[], bool]) -> list[GgmlTensor]:
+        """Record a graph without computing it, and lay the caches out. Returns its nodes."""
+        self._record(process)
+        nodes = list(self._nodes.values())
+        if self._cache is None and buffers_are_known():
+            self._cache = HeadMajorCache(nodes)
+        return nodes
+
+    def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
+        if not self._record(process):
+            return None
+        if self._program is None or self._program.what != what:
+            self._program = _Program(what, self._needed(what), self._backend)
+        return self._program.run(rows)
+
+    def _record(self, process: Callable[[], bool]) -> bool:
+        done = process()
+        if self._fresh:
+            self._nodes, self._fresh, self._program = self._fresh, {}, None
+        return done
+
+    def _needed(self, what: Pass) -> list[GgmlTensor]:
+        """The nodes of a pass, in order."""
+        nodes = list(self._nodes.items())
+        names = [node.name.decode() for _, node in nodes]
+        if what.entry not in names or what.leave not in names:
+            raise EngineFailed(f"llama.cpp's graph does not lead from {what.entry} to {what.leave}")
+        first, last = names.index(what.entry), len(names) if what.later else names.index(what.leave) + 1
+        needed = [node for _, node in nodes[first:last]]
+        earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
+        return [node if self._cache is None else self._cache.rewrite(node) for node in (*earlier, *needed)]
+
+
+def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor]) -> list[GgmlTensor]:
+    """Those of the ``earlier`` nodes that ``users`` depend on, such as masks."""
+    wanted, found = {source for node in users for source in node.src[:]}, []
+    for address, node in reversed(earlier):
+        if address in wanted:
+            wanted.update(node.src[:])
+            found.append(node)
+    return found[::-1]
+
+
+class _Program:
+    """The nodes of a pass as graphs, with the few steps that Python takes between them."""
+
+    def __init__(self, what: Pass, nodes: Iterable[GgmlTensor], backend: CpuBackend) -> None:
+        self.what = what
+        self._steps: list[Callable[[], None]] = []
+        self._given = self._result = np.empty(0)
+        entry, leave, matmul = what.entry.encode(), what.leave.encode(), what.matmul
+        product, no_work = operator("MUL_MAT"), set(map(operator, _NO_WORK))
+        waiting: list[GgmlTensor] = []
+
+        def then(step: Callable[[], None]) -> None:
+            if waiting:
+                self._steps.append(partial(backend.compute, Graph(waiting.copy())))
+                waiting.clear()
+            self._steps.append(step)
+
+        for node in nodes:
+            if node.name == entry:
+                then(partial(self._enter, node.rows()))
+            elif node.op == product and matmul and node.src[0] in matmul.outside and all(node.ne):
+                then(partial(matmul.multiply, node))
+            elif node.op == product and matmul and node.src[0] in matmul.groups:
+                waiting += in_groups(node, matmul.groups[node.src[0]])
+            elif node.flags & COMPUTE and node.op not in no_work:
+                waiting.append(node)
+            if node.name == leave:
+                then(partial(self._leave, node.rows()))
+        then(lambda: None)
+
+    def run(self, rows: Array) -> Array:
+        self._given = rows
+        for step in self._steps:
+            step()
+        return self._result
+
+    def _enter(self, memory: Array) -> None:
+        if memory.shape != self._given.shape:
+            raise EngineFailed(f"llama.cpp split a pass of {len(self._given)} rows")
+        memory[:] = self._given
+
+    def _leave(self, memory: Array) -> None:
+        self._result = memory.copy()
+
+
+class GraphTap:
+    """`Evaluator` on any device. It uses only functions of the library, and knows nothing of its structures."""
+
+    def __init__(self) -> None:
+        self._name = function("get_name", ctypes.c_char_p, _ADDRESS)
+        self._count, self._size = function("nrows", ctypes.c_int64, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
+        self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        self._entry = self._leave = b""
+        self._later = False
+        self._given: Array | None = None
+        self._result: Array | None = None
+
+    def see(self, node: int, ask: bool, _data: int) -> bool:
+        name = self._name(node)
+        if ask:
+            return name in (self._entry, self._leave)
+        if name == self._entry and self._given is not None and self._size(node) == self._given.nbytes:
+            self._set(node, self._given.ctypes.data, 0, self._given.nbytes)
+            self._given = None
+        if name == self._leave and self._given is None:
+            count, size = self._count(node), self._size(node)
+            self._result = np.empty((count, size // 4 // max(count, 1)), np.float32)
+            self._get(node, self._result.ctypes.data, 0, size)
+            return self._later
+        return True
+
+    def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
+        self._entry, self._leave, self._later = what.entry.encode(), what.leave.encode(), what.later
+        self._given, self._result = np.ascontiguousarray(rows), None
+        if process() and self._result is None:
+            raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {what.entry} to {what.leave}")
+        return self._result

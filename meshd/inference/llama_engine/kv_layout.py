@@ -1,0 +1,152 @@
+"""A head-major KV cache: each head's keys, and its values, lie in one piece of memory.
+
+llama.cpp stores all heads of a token together. Its flash attention on the processor reads one head through all tokens, so it
+takes a few bytes from every page and waits for the memory each time. With the heads apart, the same kernel reads straight
+ahead. That is two to four times as fast, and changes no bit.
+
+Only strides change. The nodes that write and read the cache get other ones (`HeadMajorCache.rewrite`). When the library saves or
+restores a state, it copies whole tokens through functions of the cache's buffer, and these are replaced by ones that transpose.
+So a saved state has the library's own format.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from collections.abc import Sequence
+from functools import partial
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.devices import backend_call
+from meshd.inference.llama_engine.ggml import F16, Array, GgmlTensor, function, operator
+
+_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)  # buffer, tensor, data, offset, size
+_COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)  # the same as arrays, and their length
+_VIEWS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")
+
+
+class _Buffer(ctypes.Structure):
+    """The beginning of ``struct ggml_backend_buffer``, as every backend fills it in (ggml-backend-impl.h)."""
+
+    _fields_ = [
+        *((name, _ADDRESS) for name in ("free", "base", "init_tensor", "memset_tensor", "set_tensor", "get_tensor")),
+        ("copy_2d", _ADDRESS * 2),
+        *((name, _ADDRESS) for name in ("copy_tensor", "clear", "reset")),
+        *((name, _ADDRESS) for name in ("set_many", "get_many", "copy_many")),
+        ("kind", _ADDRESS),
+        ("context", _ADDRESS),
+        ("size", _SIZE),
+    ]
+
+
+@functools.cache
+def buffers_are_known() -> bool:
+    """Whether this build's buffers are `_Buffer`s, with no other ways to copy than those that are replaced."""
+    kind = backend_call("cpu_buffer_type", _ADDRESS)
+    address = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)(kind, 192)
+    buffer = _Buffer.from_address(address)
+    known = (buffer.kind, buffer.size) == (kind, 192) and not any([*buffer.copy_2d, buffer.set_many, buffer.get_many])
+    function("backend_buffer_free", None, _ADDRESS)(address)
+    return bool(known)
+
+
+class HeadMajorCache:
+    """Takes over the empty caches of a context. ``nodes`` is any of its graphs. Keep it until the context is freed.
+
+    A cache stays as it is unless flash attention is its only reader.
+    """
+
+    def __init__(self, nodes: Sequence[GgmlTensor]) -> None:
+        self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
+        self._heads: dict[int, Array] = {}  # [cells, heads] of one head's bytes, by the address of the library's tensor
+        self._hooks = {
+            "set_tensor": _COPY(partial(_copy, self._heads, True)),
+            "get_tensor": _COPY(partial(_copy, self._heads, False)),
+            "set_many": _COPY_MANY(partial(_copy_many, self._heads, True)),
+            "get_many": _COPY_MANY(partial(_copy_many, self._heads, False)),
+        }
+        for address, heads in self._caches(nodes).items():
+            cache = GgmlTensor.from_address(address)
+            cells, head = cache.ne[1], np.dtype((np.void, cache.nb[1] // heads))
+            memory = _bytes_at(cache.data, cells * cache.nb[1])
+            self._heads[address] = np.frombuffer(memory, head).reshape(heads, cells).T
+            for name, hook in self._hooks.items():
+                setattr(_Buffer.from_address(cache.buffer), name, ctypes.cast(hook, _ADDRESS))
+
+    def _caches(self, nodes: Sequence[GgmlTensor]) -> dict[int, int]:
+        """The caches that can change their layout, each with its number of heads."""
+        written = {node.view_src for node in nodes if node.op == self._writes and node.type == F16}
+        views = {self._writes, *map(operator, _VIEWS)}
+        heads: dict[int, int] = {}
+        for node in (node for node in nodes if node.op not in views):
+            for index, address in enumerate(filter(None, node.src)):
+                used = GgmlTensor.from_address(address)
+                if (cache := used.view_src or address) in written:
+                    whole = GgmlTensor.from_address(cache)
+                    plain = (used.data, used.ne[0] * used.ne[2], whole.ne[2]) == (whole.data, whole.ne[0], 1)
+                    attended = node.op == self._attends and index in (1, 2) and plain
+                    heads[cache] = min(heads.get(cache, used.ne[2]), used.ne[2] if attended else 1)
+        return {cache: count for cache, count in heads.items() if count > 1}
+
+    def rewrite(self, node: GgmlTensor) -> GgmlTensor:
+        """The node with the strides of this layout, if it uses a cache."""
+        if node.op == self._attends:
+            operands = {index: node.source(index) for index in (1, 2)}
+            return node.with_sources({index: self._as_read(used) for index, used in operands.items()})
+        if node.op == self._writes and (cache := self._heads.get(node.view_src)) is not None:
+            (cells, heads), given = cache.shape, node.source(0)
+            width, (value, row, *_) = given.ne[0] // heads, given.nb
+            split = given.reshaped((width, given.ne[1], heads, 1), (value, row, value * width, 0))
+            written = node.with_sources({0: split})
+            written.ne[:], written.nb[1:] = (width, cells, heads, 1), (*cache.strides, cache.nbytes)
+            return written
+        return node
+
+    def _as_read(self, used: GgmlTensor) -> GgmlTensor:
+        cache = self._heads.get(used.view_src)
+        return used if cache is None else used.reshaped(used.ne, (used.nb[0], *cache.strides, used.nb[3]))
+
+
+def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, data: int, offset: int, size: int) -> None:  # noqa: PLR0917  # the library's arguments
+    """Copy a part of a tensor to ``data``, or from there if the library ``stores`` it."""
+    if (cache := caches.get(GgmlTensor.from_address(tensor).view_src or tensor)) is None:
+        own = GgmlTensor.from_address(tensor).data + offset
+        target, source = (own, data) if stores else (data, own)
+        ctypes.memmove(target, source, size)
+    else:
+        token_bytes = cache[0].nbytes
+        _transpose(cache, slice(offset // token_bytes, (offset + size) // token_bytes), data, size, stores=stores)
+
+
+def _copy_many(caches: dict[int, Array], stores: bool, buffer: int, *arguments: int) -> None:
+    """Many copies at once. Sessions that decode together leave their tokens scattered, and each is a copy of its own."""
+    *arrays, count = arguments
+    tensors, data, offsets, sizes = (
+        np.frombuffer(_bytes_at(array, count * ctypes.sizeof(_SIZE)), np.uintp) for array in arrays
+    )
+    breaks: Array = np.flatnonzero((tensors[1:] != tensors[:-1]) | (data[1:] != (data + sizes)[:-1])) + 1
+    for start, end in pairwise([0, *breaks.tolist(), count]):
+        cache = caches.get(GgmlTensor.from_address(tensor := int(tensors[start])).view_src or tensor)
+        if cache is None or end - start == 1:
+            for at in range(start, end):
+                _copy(caches, stores, buffer, tensor, int(data[at]), int(offsets[at]), int(sizes[at]))
+        else:
+            firsts, lengths = ((each[start:end] // cache[0].nbytes).astype(np.intp) for each in (offsets, sizes))
+            cells = np.repeat(firsts + lengths - lengths.cumsum(), lengths) + np.arange(lengths.sum())
+            _transpose(cache, cells, int(data[start]), len(cells) * cache[0].nbytes, stores=stores)
+
+
+def _transpose(cache: Array, cells: Array | slice, data: int, size: int, *, stores: bool) -> None:
+    tokens = np.frombuffer(_bytes_at(data, size), cache.dtype).reshape(-1, cache.shape[1])
+    if stores:
+        cache[cells] = tokens
+    else:
+        tokens[:] = cache[cells]
+
+
+def _bytes_at(address: int, size: int) -> Array:
+    return (ctypes.c_char * size).from_address(address)

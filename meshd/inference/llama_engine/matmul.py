@@ -1,0 +1,144 @@
+"""Matrix products with the library's kernels and weights, but in a shape of our choice. That serves two ends:
+
+* Batch invariance. For some types the library takes another kernel from a certain number of rows on, which rounds differently.
+  Computed `in_groups`, each row gets the kernel for a single row.
+* Tensor parallelism. Each output of a product depends on one row of the weights, so two devices can compute a part each, and
+  no bit changes. Such products are computed outside the graph.
+
+For processors only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph
+
+STRIPE: Final = 32  # weights are cut at multiples of this many rows: repacked types interleave up to as many
+MOST_ROWS: Final = 16  # of an answer's pass
+
+
+@dataclass(frozen=True, slots=True)
+class MatmulPlan:
+    """The products of a pass that are computed `in_groups` of so many rows, and those that ``multiply`` computes ``outside`` the
+    graph. Each is named by the address of its weights."""
+
+    groups: Mapping[int, int]
+    outside: frozenset[int]
+    multiply: Callable[[GgmlTensor], None]
+
+
+def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
+    """The same product as products of at most ``most`` rows.
+
+    Single rows become one batched product, in which the library reads plain weights once for all of them.
+    """
+
+    def batched(tensor: GgmlTensor) -> GgmlTensor:
+        (width, rows, planes, _), (value, row, plane, _) = tensor.ne, tensor.nb
+        return tensor.reshaped((width, 1, rows, planes), (value, row, row, plane))
+
+    def part(tensor: GgmlTensor, start: int) -> GgmlTensor:
+        some = tensor.reshaped((tensor.ne[0], min(most, tensor.ne[1] - start), *tensor.ne[2:]), tensor.nb)
+        some.data += start * tensor.nb[1]
+        return some
+
+    if node.ne[1] <= most:
+        return [node]
+    if most == 1 and not node.source(0).extra:
+        return [batched(node).with_sources({1: batched(node.source(1))})]
+    return [part(node, start).with_sources({1: part(node.source(1), start)}) for start in range(0, node.ne[1], most)]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Matrix:
+    """Weights of ``rows`` x ``width``, valid while their slice is loaded. ``node`` has the operator that uses them."""
+
+    name: str  # the same on every device
+    layer: int
+    rows: int
+    width: int
+    repacked: bool
+    kind: tuple[int, ...]  # all that selects its kernels
+    address: int
+    weights: GgmlTensor
+    node: GgmlTensor
+
+
+def matrix_of(node: GgmlTensor, name: str, layer: int) -> Matrix | None:
+    """The weights of a product, unless it is no plain one of float32 rows."""
+    weights, rows = node.source(0), node.source(1)
+    if weights.op or weights.ne[2:] != [1, 1] or rows.type != F32:
+        return None
+    (width, count), repacked = weights.ne[:2], bool(weights.extra)
+    kind, operator = (
+        (weights.type, count, width, repacked),
+        GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags),
+    )
+    return Matrix(
+        name, layer, count, width, repacked, kind, node.src[0], GgmlTensor.from_buffer_copy(weights), operator
+    )
+
+
+class Multiplier:
+    """Computes single products on ``backend``. If ``exact``, every row gets the bits that it would get alone."""
+
+    def __init__(self, backend: CpuBackend, *, exact: bool) -> None:
+        self._backend, self._exact = backend, exact
+        self._batches: dict[object, int] = {}
+
+    def product(self, matrix: Matrix, rows: Array, start: int, end: int) -> Array:
+        """``rows`` times the weights' rows ``[start, end)``: float32 ``[len(rows), end - start]``. Raises EngineFailed."""
+        return self._product(matrix, rows, start, end, most=self.group_rows(matrix, len(rows)))
+
+    def group_rows(self, matrix: Matrix, n: int) -> int:
+        """How many of ``n`` rows to compute at once. Repacked weights are read for each group, so theirs are large."""
+        most = self._invariant_rows(matrix)
+        return n if n <= most else most if matrix.repacked else 1
+
+    def _invariant_rows(self, matrix: Matrix) -> int:
+        """How many rows of these weights the library may compute at once. Tried once for each kind of matrix."""
+        if not self._exact:
+            return MOST_ROWS
+        if (kind := matrix.kind) not in self._batches:
+            rows, end = _noise(matrix), min(matrix.rows, 2 * STRIPE)
+            alone = self._product(matrix, rows, 0, end, most=1)
+            same = (
+                np.array_equal(self._product(matrix, rows[:n], 0, end, most=n), alone[:n])
+                for n in range(2, MOST_ROWS + 1)
+            )
+            self._batches[kind] = next((n for n, equal in enumerate(same, 1) if not equal), MOST_ROWS)
+        return self._batches[kind]
+
+    def divisible(self, matrix: Matrix) -> bool:
+        """Whether its stripes can be computed apart. Some processors' packed layouts cannot."""
+        if matrix.rows % STRIPE or matrix.rows < 2 * STRIPE:
+            return False
+        rows = _noise(matrix)[:1]
+        both, second = (self.product(matrix, rows, start, 2 * STRIPE) for start in (0, STRIPE))
+        return bool(np.array_equal(both[:, STRIPE:], second))
+
+    def _product(self, matrix: Matrix, rows: Array, start: int, end: int, *, most: int) -> Array:
+        n, count, width = len(rows), end - start, matrix.width
+        if rows.shape[1] != width or not 0 <= start < end <= matrix.rows:
+            raise EngineFailed(f"{matrix.name} has no product of {rows.shape} with its rows {start}..{end}")
+        rows = np.ascontiguousarray(rows, np.float32)
+        out: Array = np.empty((n, count), np.float32)
+        value, stride, *_ = matrix.weights.nb
+        weights = matrix.weights.reshaped((width, count, 1, 1), (value, stride, count * stride, count * stride))
+        weights.data += start * stride
+        node = matrix.node.with_sources({0: weights, 1: (given := GgmlTensor())})
+        for tensor, values in ((given, rows), (node, out)):
+            tensor.ne[:], tensor.nb[:] = (values.shape[1], n, 1, 1), (4, values[0].nbytes, values.nbytes, values.nbytes)
+            tensor.data = values.ctypes.data
+        self._backend.compute(Graph(in_groups(node, most)))
+        return out
+
+
+def _noise(matrix: Matrix) -> Array:
+    return np.random.default_rng(1).standard_normal((MOST_ROWS, matrix.width), dtype=np.float32)
