@@ -73,14 +73,14 @@ ALLOWED = {
     "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list"} | SEAMS,
     "copies": {"links", "inference", "chain"} | SEAMS,
     "doctor": set(),
-    "install": {"inference"},
+    "install": {"inference", "identity", "config"},
     "invites": {"links", "identity", "anti_entropy"} | SEAMS,
     "room_list": {"links", "models", "anti_entropy"} | SEAMS,
     "metrics": {"api", "chain", "gossip", "inference"},
     "sharing": {"links", "inference", "models"} | SEAMS,
     "system": set(),
-    "autostart": {"fleet", "install", "identity", "config"},
-    "fleet": {"install"},
+    "autostart": set(),
+    "fleet": {"install", "identity", "inference"},
 }
 # The shell of a package does its I/O, and may also import these.
 SHELLS = {"service", "memory"}

@@ -1,1 +1,1 @@
-"""Boot services, one module for each service manager. `choice` picks this device's; `meshd service` is the command."""
+"""The name under which services that were installed by earlier versions start `meshd.install.services.keepalive`."""

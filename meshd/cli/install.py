@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from meshd.autostart.choice import choose
 from meshd.cli import background
 from meshd.cli.common import StateDir, state_dir
 from meshd.cli.restart import restart
 from meshd.config import Config
 from meshd.errors import LocalError, UsageError
+from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, InstallFailed
+from meshd.install.services.choice import choose
 
 if TYPE_CHECKING:
     from meshd.install.engines import Added
@@ -35,8 +38,6 @@ def install(
     gguf (llama.cpp) computes quantised models. It comes ready, and is compiled only where no archive can be had.
     torch (built for CPUs) computes safetensors models. torch-pypi is PyPI's torch, on Linux with 3 GB of CUDA.
     auto is the quickest way to a first answer: a ready llama.cpp, else torch."""
-    from meshd.install.bootstrap import ENGINE_CHOICES
-
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
@@ -55,31 +56,34 @@ def install(
 def add_engine(choice: str | None, settings: Config) -> Added:
     """Install an engine, with progress on stderr. Raises LocalError."""
     from meshd.inference.engines import forget_installed
-    from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
     from meshd.install.engines import LlamaSources, install_engine
 
+    sources = LlamaSources(settings.llama_mirror, settings.llama_archive, os.environ.get(OFFER_VARIABLE))
+    with reported():
+        added = install_engine(choice, sources)
+    forget_installed()
+    return added
+
+
+@contextmanager
+def reported() -> Iterator[None]:
+    """Turn a failure of `meshd.install`, which cannot import meshd's errors, into the command's."""
     try:
-        sources = LlamaSources(settings.llama_mirror, settings.llama_archive, os.environ.get(OFFER_VARIABLE))
-        return install_engine(choice, sources)
+        yield
     except InstallFailed as error:
         raise LocalError(str(error)) from None
-    finally:
-        forget_installed()
 
 
 def uninstall(state: StateDir = None) -> None:
     """Stop this device's node and remove meshd. Models and keys stay in the state folder."""
-    from meshd.install.bootstrap import InstallFailed
     from meshd.install.removal import own_environment, remove
 
     folder = state_dir(state)
-    try:
+    with reported():
         place = own_environment()
         _refuse_a_service(state)
         background.stop(folder)
         removed = remove(place)
-    except InstallFailed as error:
-        raise LocalError(str(error)) from None
     typer.echo(f"removed {', '.join(map(str, removed))}")
     if folder.exists():
         typer.echo(f"models and keys stay; to delete them too: rm -r {shlex.quote(str(folder))}")

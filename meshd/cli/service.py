@@ -1,6 +1,7 @@
 """``meshd service``: start this device's node at boot, and keep it running.
 
-`meshd.autostart` has the service of each system. A service has no flags: settings belong in ``meshd.toml`` in the state folder.
+`meshd.install.services` has the service of each system. A service has no flags: settings belong in ``meshd.toml`` in the state
+folder.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.autostart.choice import choose
-from meshd.autostart.service import Service
 from meshd.cli.common import Json, StateDir
+from meshd.cli.install import reported
 from meshd.errors import LocalError
 from meshd.identity.state_folder import holder_of
+from meshd.install.services.choice import choose
+from meshd.install.services.service import Service
 
 NOT_RUNNING: Final = 3
 
@@ -28,10 +30,11 @@ def install(user: User = False, state: StateDir = None) -> None:
 
     Its settings (model, join …) are in meshd.toml in the state folder. After a change run this again."""
     service = choose(per_user=user, state=state)
-    service.check_rights()
-    _check_free(service)
-    service.make_state_folder()
-    service.install()
+    with reported():
+        service.check_rights()
+        _check_free(service)
+        service.make_state_folder()
+        service.install()
     typer.echo(f"installed and started ({service.kind}): {service.file}")
     typer.echo(f"its log: {service.log}")
     if warning := service.warning():
@@ -52,8 +55,9 @@ def uninstall(user: User = False, state: StateDir = None) -> None:
     if not service.file.exists():
         typer.echo("not installed")
         return
-    service.check_rights()
-    service.uninstall()
+    with reported():
+        service.check_rights()
+        service.uninstall()
     typer.echo(f"removed ({service.kind}); {service.state} stays")
 
 

@@ -1,4 +1,4 @@
-"""The remote agent: `meshd.fleet.device`, sent as source text when a connection begins.
+"""The remote agent: `meshd.fleet.device` with its part of `meshd.install`, sent as source text when a connection begins.
 
 Wire format: a line with the program's length, the program, then for each request a JSON line and its payload. The remote command
 is always the same: find a recent enough Python and run the program from stdin.
@@ -17,9 +17,13 @@ from meshd.fleet.device.main import MARK
 MAX_LINE: Final = 32 << 20  # of a response
 
 # In dependency order.
-_SHARED: Final = "user_text install.bootstrap install.shell"
-_DEVICE: Final = "places boot_files service logs launcher pip unpack outbox environments facts preparing room main"
-_ORDER: Final = (
+_SHARED: Final = (
+    "user_text errors identity.state_folder inference.llama_engine.location install.bootstrap install.shell install.archives"
+    " install.source_build install.services.boot_files install.services.service install.services.script"
+    " install.services.systemd"
+)
+_DEVICE: Final = "places service logs launcher pip unpack outbox library environments facts preparing room main"
+MODULES: Final = (
     *(f"meshd.{name}" for name in _SHARED.split()),
     *(f"meshd.fleet.device.{name}" for name in _DEVICE.split()),
 )
@@ -64,12 +68,13 @@ def answer_in(output: str) -> dict[str, Any] | None:
 def _program() -> str:
     """Bundle the modules into one program, with stub packages so that their imports work unchanged."""
     sources = [("meshd.system", (resources.files("meshd.system") / "posix.py").read_text(encoding="utf-8"))]
-    for name in _ORDER:
+    for name in MODULES:
         package, _, module = name.rpartition(".")
         sources.append((name, (resources.files(package) / f"{module}.py").read_text(encoding="utf-8")))
+    packages = sorted({name.rsplit(".", cut)[0] for name in MODULES for cut in range(1, name.count(".") + 1)})
     return f"""\
 import sys, types
-for name in ("meshd", "meshd.install", "meshd.fleet", "meshd.fleet.device"):
+for name in {packages!r}:
     sys.modules[name] = types.ModuleType(name)
     sys.modules[name].__path__ = []
 for name, source in {sources!r}:

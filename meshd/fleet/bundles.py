@@ -19,7 +19,7 @@ from meshd.fleet.device import pip
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import package_of, short_hash
 from meshd.fleet.work import Worker
-from meshd.install.shell import Trouble
+from meshd.install.bootstrap import PIP_S, InstallFailed
 
 
 class Bundles:
@@ -51,11 +51,11 @@ def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[st
             part = _empty_part(place)
             pip.fetch(part, order, ["download", "--only-binary", ":all:", *flags, "--dest", str(part)])
             return _publish(part, place)
-        except Trouble as trouble:
-            failures.append(f"here: {trouble}")
+        except InstallFailed as failed:
+            failures.append(f"here: {failed}")
     if len(failures) < 3:
         try:
-            return collect(worker, worker.ask("bundle", order=order, timeout_s=pip.PIP_S)["wheels"], place)
+            return collect(worker, worker.ask("bundle", order=order, timeout_s=PIP_S)["wheels"], place)
         except DeviceFailed as failed:
             failures.append(f"on {worker.device}: {failed}")
     raise DeviceFailed(

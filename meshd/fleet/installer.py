@@ -12,14 +12,13 @@ from typing import Any, Final
 from meshd.fleet import wheels
 from meshd.fleet.bundles import Bundles, kind_of
 from meshd.fleet.device.environments import ENGINE_NAMES
-from meshd.fleet.device.pip import PIP_S, TORCH_CPU
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.llama_builds import PACKAGE, LlamaBuilds
 from meshd.fleet.software import DISK_MB, SPARE_DISK_MB, WITH, Wish, extra_for, is_downgrade, obstacle, wants_cuda
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Worker
-from meshd.install.bootstrap import InstallFailed
+from meshd.install.bootstrap import PIP_S, TORCH_INDEX, InstallFailed
 
 AGAIN: Final = "run this again to retry, or accept it with --no-engine"
 
@@ -39,7 +38,7 @@ class Installer:
 
     def __init__(self, wish: Wish, cargo: Cargo, ledger: Ledger, place: Path) -> None:
         self._wish, self._cargo, self._ledger, self._place = wish, cargo, ledger, place
-        self._llama = LlamaBuilds(ledger.folder / "wheels", cargo)
+        self._llama = LlamaBuilds(ledger.folder / "wheels", cargo, place)
         self._bundles = Bundles(ledger.folder / "wheels")
         self._lock = threading.Lock()
 
@@ -87,29 +86,31 @@ class Installer:
             )
 
     def prepare(self, worker: Worker, wanted: Installation) -> None:
-        """Send pip and compile llama.cpp, if needed. Call this for all devices before any `build`."""
+        """Send pip and llama.cpp, or have that compiled, if needed. Call this for all devices before any `build`."""
         if wanted.missing and not worker.facts["pip"]:
             with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
                 with self._lock:
                     archive = wheels.pip_archive(self._place)
                 worker.ask("set_pip", payload=archive)
-        if wanted.missing and self._compiles(wanted.extra):
-            self._llama.compile(worker)
+        if wanted.missing and self._brings_llama(wanted.extra):
+            self._llama.prepare(worker)
 
-    def _compiles(self, extra: str) -> bool:
-        """Return whether to compile llama.cpp. With ``--wheels``, pip is offline and uses the supplied wheels."""
+    def _brings_llama(self, extra: str) -> bool:
+        """Return whether llama.cpp is sent by itself. With ``--wheels``, pip is offline and uses the supplied wheels."""
         return extra == "gguf" and not self._wish.offline
 
     def build(self, worker: Worker, wanted: Installation) -> dict[str, Any]:
         """Build an environment and return its metadata. Raises DeviceFailed if the device would lose its engine."""
         facts, has, extra = worker.facts, worker.facts["environment"] or {}, wanted.extra
         shared, cuda = self._shares_system(worker), extra == "engine" and wants_cuda(facts)
-        beside = [self._llama.wheel(facts)] if self._compiles(extra) else []
+        beside = [self._llama.wheel(worker)] if self._brings_llama(extra) else []
+        archive = self._llama.archive(worker)
         needs = [text for text in wheels.requirements(self._cargo.own, extra) if wheels.package_of(text) != PACKAGE]
         needs += [text for wheel in beside for text in wheels.requirements(wheel, "")]
         others, lacking = self._dependencies(worker, needs, cuda=cuda)
         _keep_engine(facts, wanted, lacking)
         contents = [(wheel.name, wheel.stat().st_size) for wheel in (*others, *beside)]
+        contents += [(file["sha256"], 0) for file in archive["files"]] if archive else []
         packages = wheels.short_hash(kind_of(facts), extra, sorted(needs), contents, shared)
         reuse = has.get("packages") == packages and not has["warning"] and not wanted.damage
         if not reuse:
@@ -118,7 +119,7 @@ class Installer:
             payload = self._cargo.pack(self._place, [] if reuse else [*others, *beside])
         index = ["--no-index"]
         if shared and not self._wish.offline:
-            index = ["--extra-index-url", TORCH_CPU] if extra == "engine" and not facts["nvidia"] else []
+            index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts["nvidia"] else []
         worker.doing(f"installing meshd {self._cargo.version}{WITH[extra]} ({payload.stat().st_size >> 20 or 1} MB)")
         about = worker.ask(
             "build",
@@ -128,6 +129,7 @@ class Installer:
             wheel=self._cargo.own.name,
             extra=extra,
             beside=[wheel.name for wheel in beside],
+            archive=archive,
             bundled=not (shared or self._wish.offline),
             index=index,
             system_site_packages=shared,

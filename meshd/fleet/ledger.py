@@ -21,7 +21,7 @@ from meshd.errors import LocalError
 from meshd.fleet.device.facts import key_lines
 from meshd.fleet.device.places import write_whole
 from meshd.fleet.hosts import Device, DeviceOptions
-from meshd.install.shell import Trouble
+from meshd.install.bootstrap import InstallFailed
 
 
 def default_folder() -> Path:
@@ -197,8 +197,8 @@ class Ledger:
     def _write(self, name: str, text: str) -> None:
         try:
             write_whole(self.folder / name, text)
-        except Trouble as trouble:
-            raise LocalError(str(trouble)) from None
+        except InstallFailed as failed:
+            raise LocalError(str(failed)) from None
 
 
 def _item(entry: LedgerEntry) -> dict[str, Any]:

@@ -1,35 +1,95 @@
-"""llama.cpp wheels: compiled once per kind of device, cached with the ledger and copied to the others of that kind.
+"""llama.cpp for a fleet: its official archive where that works, else a wheel that is compiled once for each kind of device.
 
-A native build is several times as fast as a generic one, takes minutes to an hour, and crashes on a CPU with fewer features.
-Devices are therefore of one kind only if their CPU features and C libraries match.
+This machine fetches the archives, and each device tries its own. A compiled wheel takes minutes to an hour, and crashes on a CPU
+with fewer features. Devices are therefore of one kind only if their CPU features and C libraries match.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
+import tempfile
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from meshd.fleet.bundles import collect
-from meshd.fleet.device.pip import PIP_S
+from meshd.fleet.bundles import collect, platform_flags
 from meshd.fleet.ssh import DeviceFailed
-from meshd.fleet.wheels import ROOT, Cargo, package_of, requirements
+from meshd.fleet.wheels import Cargo, package_of, requirements
 from meshd.fleet.work import Worker
+from meshd.identity.state_folder import write_whole
+from meshd.install import archives, llama, source_build
+from meshd.install.archives import Archive, Platform
+from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.downloads import Downloads
+from meshd.install.wheel import file_name
 
-PACKAGE: Final = "llama_cpp_python"
-_RECIPE: Final = ROOT / "meshd" / "install" / "llama.cmake"
+PACKAGE: Final = llama.PACKAGE
 
 
 class LlamaBuilds:
-    """The wheels under ``folder``. Call `compile` for all devices before `wheel` for any: one compiler serves a whole kind."""
+    """The files under ``folder``. Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind."""
 
-    def __init__(self, folder: Path, cargo: Cargo) -> None:
-        self._folder, self._cargo = folder, cargo
+    def __init__(self, folder: Path, cargo: Cargo, scratch: Path) -> None:
+        self._folder, self._cargo, self._scratch = folder, cargo, scratch
+        self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
+        self._archives: dict[str, Archive] = {}  # by device
         self._locks: dict[Path, threading.Lock] = {}
         self._failures: dict[Path, str] = {}
 
-    def compile(self, worker: Worker) -> None:
+    def prepare(self, worker: Worker) -> None:
+        """Give a device the best archive that works on it. If none does, see to a wheel for its kind."""
+        reasons = []
+        machine = Platform(**worker.facts.get("platform", {"system": "", "arch": ""}))
+        ours = self._order()["requirement"] == llama.REQUIREMENT  # the archives are those of this meshd's bindings
+        for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")) if ours else ():
+            try:
+                self._send(worker, archive)
+            except (InstallFailed, DeviceFailed) as failed:
+                reasons.append(f"{archive.name}: {failed}")
+            else:
+                self._archives[str(worker.device)] = archive
+                return
+        if reasons:
+            worker.outcome.warnings.append(f"no ready llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")
+        self._compile(worker)
+
+    def archive(self, worker: Worker) -> dict[str, Any] | None:
+        """The archive that a device has taken, as its agent knows it."""
+        found = self._archives.get(str(worker.device))
+        return found.origin() if found else None
+
+    def _send(self, worker: Worker, archive: Archive) -> None:
+        request = {"archive": archive.origin(), "wheel": self._cargo.own.name}
+        with self._fetching:
+            files = [
+                self._downloads.fetch(file.place(os.environ.get("MESHD_LLAMA_MIRROR")), file.sha256)
+                for file in archive.files
+            ]
+            self._kept(self._bindings, lambda place: llama.bindings_wheel(place).read_bytes())
+        if not worker.ask("library", **request)["wanted"]:
+            return
+        worker.doing(f"sending {archive.name}")
+        with self._fetching:
+            if worker.facts["lacks_openmp"]:
+                path, flags = self._folder / worker.facts["arch"] / archives.OPENMP, platform_flags(worker.facts)
+                files.append(self._kept(path, lambda place: llama.openmp_runtime(place, flags)))
+            payload = self._cargo.pack(self._scratch, files)
+        worker.ask("library", payload=payload, timeout_s=PIP_S, **request)
+
+    @property
+    def _bindings(self) -> Path:
+        return self._folder / "bindings" / file_name(PACKAGE, llama.VERSION)
+
+    def _kept(self, path: Path, make: Callable[[Path], bytes]) -> Path:
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=self._scratch) as place:
+                write_whole(path, make(Path(place)))
+        return path
+
+    def _compile(self, worker: Worker) -> None:
         """Have this device compile the wheel of its kind, unless there is one."""
         facts = worker.facts
         place = self._place(facts)
@@ -38,16 +98,17 @@ class LlamaBuilds:
                 return
             worker.doing("compiling llama.cpp for all devices of its kind (minutes; on a small board an hour)")
             try:
-                built = worker.ask("compile", timeout_s=PIP_S, ram_mb=facts["ram_mb"], **self._order())
+                built = worker.ask("compile", timeout_s=PIP_S, **self._order())
                 collect(worker, built["wheels"], place)
             except DeviceFailed as failed:
                 self._failures[place] = f"{worker.device}: {failed}"
                 return
             worker.did("compiled llama.cpp")
 
-    def wheel(self, facts: dict[str, Any]) -> Path:
-        """The wheel for a device. Raises DeviceFailed where no device of its kind could compile it."""
-        found = self._found(facts)
+    def wheel(self, worker: Worker) -> Path:
+        """The wheel for a device. Raises DeviceFailed where it has no archive and no device of its kind could compile."""
+        facts = worker.facts
+        found = self._bindings if self.archive(worker) else self._found(facts)
         if found is None:
             raise DeviceFailed(f"no device of its kind compiles llama.cpp ({self._failures.get(self._place(facts))})")
         return found
@@ -57,7 +118,7 @@ class LlamaBuilds:
 
     def _order(self) -> dict[str, str]:
         allowed = (text for text in requirements(self._cargo.own, "gguf") if package_of(text) == PACKAGE)
-        return {"requirement": next(allowed, PACKAGE), "recipe": _RECIPE.read_text(encoding="utf-8")}
+        return {"requirement": next(allowed, PACKAGE), "recipe": source_build.recipe()}
 
     def _place(self, facts: dict[str, Any]) -> Path:
         kind = hashlib.sha256(repr((facts["kind"], self._order())).encode()).hexdigest()[:12]

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from meshd.errors import LocalError
 from meshd.fleet.device import pip
-from meshd.install.bootstrap import download_pip
-from meshd.install.shell import Trouble, run
+from meshd.install.bootstrap import InstallFailed, download_pip
+from meshd.install.shell import run
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -166,8 +166,8 @@ def build(source: Path, place: Path) -> Path:
         shutil.copytree(source / "meshd", copy / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
         try:
             pip.call(["wheel", "--no-deps", "-w", place, copy], Path(folder))
-        except Trouble as trouble:
-            raise LocalError(f"no wheel can be built from {source} ({trouble}); put one into --wheels DIR") from None
+        except InstallFailed as failed:
+            raise LocalError(f"no wheel can be built from {source} ({failed}); put one into --wheels DIR") from None
     return next(place.glob("meshd-*.whl"))
 
 

@@ -1,1 +1,5 @@
-"""Installation without a checkout: the wheel of this meshd, the installer for a bare Python, and the engines."""
+"""Puts meshd on a device: its environment and commands, its engines, and its boot service.
+
+The installer, invites, `meshd install`, `meshd service` and `mass-equip` all call this package. What `mass-equip` uses of it
+needs only the standard library, because it runs where nothing is installed yet.
+"""

@@ -5,23 +5,27 @@ An archive is known by its SHA-256 alone, so it may come from anywhere. The hash
 
 from __future__ import annotations
 
-import ctypes
 import os
 import platform
 import re
 import shutil
+import sys
 import tarfile
 import zipfile
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 from meshd.inference.llama_engine.location import RELEASE
-from meshd.install.bootstrap import InstallFailed, architecture
+from meshd.install.bootstrap import InstallFailed, architecture, output_of
+from meshd.install.shell import Done
 
 OFFICIAL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
+OPENMP: Final = "libgomp.so.1"
+ORIGIN: Final = "origin.json"  # in an unpacked folder: its `Archive`
+TRIAL: Final = ("-P", "-m", "meshd.install.trial")  # Python's arguments for the trial load of a folder
 
 # The libraries and their licences, without the tools and what only they need.
 _WANTED: Final = re.compile(r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)")
@@ -35,6 +39,10 @@ class Download:
     sha256: str
     url: str = ""
 
+    def place(self, mirror: str | None) -> str:
+        """Return its URL or path."""
+        return self.url or f"{(mirror or OFFICIAL).rstrip('/')}/{self.name}"
+
 
 @dataclass(frozen=True, slots=True)
 class Archive:
@@ -46,6 +54,10 @@ class Archive:
     @property
     def name(self) -> str:
         return self.files[0].name
+
+    def origin(self) -> dict[str, Any]:
+        """Return it as plain data, without an address that may hold a password."""
+        return {"files": [{"name": file.name, "sha256": file.sha256} for file in self.files], "gpu": self.gpu}
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +131,16 @@ def this_platform(dev: Path = Path("/dev")) -> Platform:
 
 
 def loads(library: str) -> bool:
-    """Return whether the system has a shared library."""
-    try:
-        ctypes.CDLL(library)
-    except OSError:
-        return False
-    return True
+    """Return whether the system has a shared library. Another process loads it, because it may start threads."""
+    return output_of(sys.executable, "-ISc", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", library) is not None
+
+
+def gpus_found(trial: Done, folder: Path) -> int:
+    """Return the number of GPUs that the trial load of ``folder`` found. Raises InstallFailed if it failed."""
+    if trial.code == 0 and (found := re.search(r"^gpus=(\d+)", trial.text, re.MULTILINE)):
+        return int(found[1])
+    cause = f"it crashes with signal {-trial.code}" if trial.code < 0 else trial.last_line
+    raise InstallFailed(f"its trial load fails: {cause.replace(f'{folder}{os.sep}', '').removeprefix('OSError: ')}")
 
 
 def unpack(archive: Path, folder: Path) -> None:

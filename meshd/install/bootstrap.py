@@ -33,6 +33,7 @@ PIP_SHA256: Final = "6d67a2b4e7f14d8b31b8b52648866fa717f45a1eb70e83002f4331d07e9
 TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
 PROGRESS_S: Final = 10.0
 PIP_S: Final = 4 * 3600.0  # a small board may have to compile
+HELD: Final = "none"  # a file among the engines: nodes add none by themselves
 OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"  # a variable, because an older meshd would refuse a flag
 
 _MAX_DOWNLOAD: Final = 1 << 24
@@ -228,8 +229,17 @@ def keep_bytecode(folder: Path) -> None:
 
     `pip_install` compiles nothing, so every command would otherwise compile all that it imports again.
     """
-    for site in _sites(folder):
+    for site in sites(folder):
         (site / "meshd-bytecode.pth").write_text("import sys; sys.dont_write_bytecode = False\n", encoding="ascii")
+
+
+def make_environment(folder: Path, *, shared: bool) -> None:
+    """Make an empty virtual environment, which with ``shared`` sees the system's packages. Raises InstallFailed, OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    flags = ["--clear", "--without-pip", *(["--system-site-packages"] if shared else [])]
+    if output_of(_suitable_python(), "-Im", "venv", *flags, folder) is None:
+        raise InstallFailed(f"no Python environment can be made in {folder}; is its disk full or read-only?")
+    keep_bytecode(folder)
 
 
 def is_whole(folder: Path) -> bool:
@@ -241,7 +251,7 @@ def is_whole(folder: Path) -> bool:
     if output_of(python, "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
         return False
     try:
-        for package in (each for site in _sites(folder) for each in site.glob("*.dist-info")):
+        for package in (each for site in sites(folder) for each in site.glob("*.dist-info")):
             with (package / "RECORD").open(encoding="utf-8", newline="") as record:
                 # Bytecode has no hash, and scripts (../) are not needed to run.
                 names = [row[0] for row in csv.reader(record) if row[1:2] != [""] and not row[0].startswith("..")]
@@ -252,14 +262,15 @@ def is_whole(folder: Path) -> bool:
     return True
 
 
-def _sites(folder: Path) -> list[Path]:
+def sites(folder: Path) -> list[Path]:
+    """Return an environment's folder of packages, if it has one."""
     return [*folder.glob("lib/*/site-packages"), *folder.glob("Lib/site-packages")]
 
 
-def hold_engines(*, held: bool) -> None:
-    """Forbid or allow that the nodes of this installation add an engine by themselves (`engines.why_not_by_itself`)."""
-    for site in _sites(environment()):
-        marker = site / "meshd_engines" / "none"
+def hold_engines(folder: Path, *, held: bool) -> None:
+    """Forbid or allow that the nodes of an environment add an engine by themselves (`engines.why_not_by_itself`)."""
+    for site in sites(folder):
+        marker = site / "meshd_engines" / HELD
         if held:
             marker.parent.mkdir(exist_ok=True)
             marker.touch()
@@ -284,12 +295,8 @@ def install(source: str) -> Path:
     if not is_whole(environment()):
         if environment().exists():
             note(f"{environment()} is incomplete; making it anew")
-        environment().mkdir(parents=True, exist_ok=True)
-        shared = ["--system-site-packages"] if is_termux() else []  # cryptography and numpy come from pkg
-        if output_of(_suitable_python(), "-Im", "venv", "--clear", "--without-pip", *shared, environment()) is None:
-            raise InstallFailed(f"{environment()} cannot be written; choose another folder with XDG_DATA_HOME")
-    again = any(any(site.glob("meshd-*.dist-info")) for site in _sites(environment()))
-    keep_bytecode(environment())
+        make_environment(environment(), shared=is_termux())  # there cryptography and numpy come from pkg
+    again = any(any(site.glob("meshd-*.dist-info")) for site in sites(environment()))
     ensure_pip(python)
     remote = "://" in source
     source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI
@@ -340,13 +347,13 @@ def _join_and_equip(program: Path, engine: str | None, link: str | None, offer: 
     """Without an ``engine``, the node adds the one that its room needs."""
     try:
         # Join first: an engine may take longer to download than the invite lasts. Meanwhile the node must not add one too.
-        hold_engines(held=engine is not None)
+        hold_engines(environment(), held=engine is not None)
         status = subprocess.call([program, "join", link]) if link else 0
         if status or engine in (None, "none"):
             return status
         status = subprocess.call([program, "install", str(engine)], env={**os.environ, OFFER_VARIABLE: offer})
     finally:
-        hold_engines(held=engine == "none")
+        hold_engines(environment(), held=engine == "none")
     if status and link:
         note("this device is in the room and takes requests; it holds layers once it has an engine")
     return 0 if link else status

@@ -45,10 +45,11 @@ class Incoming:
 
 
 class Downloads:
-    """The files in ``folder``, each named by its hash."""
+    """The files in ``folder``, each named by its hash. A server that did not answer is not asked again."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self._silent: set[str] = set()
 
     def find(self, sha256: str) -> Path | None:
         """Return a file that is here and intact."""
@@ -74,6 +75,8 @@ class Downloads:
         """Return the file with this hash: the one that is here, else the one at ``place``, a URL or a path."""
         if found := self.find(sha256):
             return found
+        if _host(place) in self._silent:
+            raise Unreachable(f"{_host(place)} did not answer")
         try:
             with _opened(place, proxy=proxy) as source, self.receiving(sha256) as incoming:
                 began = shown = time.monotonic()
@@ -84,6 +87,9 @@ class Downloads:
                         note(f"  {now - began:.0f} s: {incoming.size >> 20} MB")
                     if incoming.size < (now - began - STALL_S) * _SLOWEST:
                         raise Unreachable(f"{_host(place)} sends too slowly")
+        except Unreachable:
+            self._silent.add(_host(place))
+            raise
         except (OSError, ValueError, http.client.HTTPException) as error:
             raise InstallFailed(f"{_host(place)}: {getattr(error, 'strerror', '') or error}") from None
         return self.folder / sha256

@@ -24,6 +24,7 @@ from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, offer, wheel
 from meshd.install.archives import Archive, Download
 from meshd.install.bootstrap import (
+    HELD,
     TORCH_INDEX,
     InstallFailed,
     architecture,
@@ -33,10 +34,8 @@ from meshd.install.bootstrap import (
     output_of,
     pip_install,
 )
-from meshd.install.downloads import Unreachable
 
 _PYTHON: Final = Path(sys.executable)
-_HELD: Final = "none"  # the file of `bootstrap.hold_engines`
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +60,7 @@ def why_not_by_itself() -> str:
     folder = location.engines_folder()
     if sys.prefix == sys.base_prefix:
         return "meshd is not in an environment of its own"
-    if (folder / _HELD).exists():
+    if (folder / HELD).exists():
         return "meshd was installed without an engine"
     return "" if os.access(folder.parent, os.W_OK) else f"this node may not write to {sys.prefix}"
 
@@ -89,7 +88,7 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
         with _alone():
             ensure_pip(_PYTHON)
             added = _first_that_works(_ways(choice, sources))
-            (location.engines_folder() / _HELD).unlink(missing_ok=True)
+            (location.engines_folder() / HELD).unlink(missing_ok=True)
             if added.engine == "gguf":
                 llama.tidy()
             return added
@@ -181,25 +180,15 @@ def _working_gpus() -> int | None:
 
 
 class _Supply:
-    """Fetches and installs libraries. A server that did not answer is not asked again."""
+    """Fetches and installs libraries. Each method returns where the library came from."""
 
     def __init__(self, sources: LlamaSources) -> None:
         self._sources, self._downloads = sources, llama.downloads()
-        self._silent: Unreachable | None = None
 
     def archive(self, archive: Archive) -> str:
+        note(f"fetching {archive.name}")
         for file in archive.files:
-            if self._downloads.find(file.sha256):
-                continue
-            if self._silent is not None:
-                raise InstallFailed("the same server")
-            note(f"fetching {file.name}")
-            folder = (self._sources.mirror or archives.OFFICIAL).rstrip("/")
-            try:
-                self._downloads.fetch(file.url or f"{folder}/{file.name}", file.sha256)
-            except Unreachable as failed:
-                self._silent = failed
-                raise
+            self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
         llama.install_archive(archive)
         return f"from {archive.name}"
 

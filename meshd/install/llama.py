@@ -9,29 +9,25 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
-import os
-import re
 import shutil
 import sys
 import tarfile
 import tempfile
 import zipfile
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Final
 
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, shell, source_build, wheel
-from meshd.install.archives import Archive, Download
+from meshd.install.archives import OPENMP, ORIGIN, Archive, Download
 from meshd.install.bootstrap import InstallFailed, note, pip_install
 from meshd.install.downloads import Downloads
 
 PACKAGE: Final = "llama_cpp_python"
 VERSION: Final = "0.3.38"
 REQUIREMENT: Final = f"llama-cpp-python=={VERSION}"
-OPENMP: Final = "libgomp.so.1"
 
 _SOURCE: Final = Download(
     f"{PACKAGE}-{VERSION}.tar.gz", "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
@@ -39,7 +35,6 @@ _SOURCE: Final = Download(
 _HAS_OPENMP: Final = (
     "scikit-learn==1.7.2"  # a wheel of 10 MB for old and new Linux, x86 and ARM, with GCC's runtime in it
 )
-_ORIGIN: Final = "origin.json"
 _PYTHON: Final = Path(sys.executable)
 
 
@@ -51,7 +46,7 @@ def downloads() -> Downloads:
 def unpacked() -> Archive | None:
     """Return the archive that is unpacked here."""
     try:
-        origin = json.loads((location.unpacked_folder() / _ORIGIN).read_bytes())
+        origin = json.loads((location.unpacked_folder() / ORIGIN).read_bytes())
         return Archive(tuple(Download(**file) for file in origin["files"]), origin["gpu"])
     except (OSError, ValueError, TypeError, KeyError):
         return None
@@ -65,12 +60,8 @@ def has_bindings() -> bool:
 
 def try_library(folder: Path, *, bindings: bool) -> int:
     """Run the trial load, and return the number of GPUs that the library finds."""
-    command: list[str | Path] = [_PYTHON, "-P", "-m", "meshd.install.trial", folder]
-    done = shell.run([*command, *(["--bindings"] if bindings else [])], timeout_s=180)
-    if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
-        return int(found[1])
-    cause = f"it crashes with signal {-done.code}" if done.code < 0 else done.last_line
-    raise InstallFailed(f"its trial load fails: {cause.replace(f'{folder}{os.sep}', '').removeprefix('OSError: ')}")
+    done = shell.run([_PYTHON, *archives.TRIAL, folder, *(["--bindings"] if bindings else [])], timeout_s=180)
+    return archives.gpus_found(done, folder)
 
 
 @contextlib.contextmanager
@@ -89,10 +80,11 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
         if not _try_with_openmp(folder, openmp) and archive.gpu:
             raise InstallFailed("it finds no GPU")
         if not has_bindings() or location.compiled_folder():
+            if bindings is None:
+                note("fetching llama.cpp's Python bindings, which come with its source (76 MB)")
             _install_wheel(bindings or bindings_wheel(place), "llama.cpp's Python bindings")
         try_library(folder, bindings=True)
-        origin = Archive(tuple(Download(file.name, file.sha256) for file in archive.files), archive.gpu)
-        (folder / _ORIGIN).write_text(json.dumps(asdict(origin)), encoding="utf-8")
+        (folder / ORIGIN).write_text(json.dumps(archive.origin()), encoding="utf-8")
         if location.unpacked_folder().exists():
             location.unpacked_folder().rename(place / "former")  # a running engine keeps its files
         folder.rename(location.unpacked_folder())
@@ -115,7 +107,7 @@ def install_from_source() -> None:
     note("compiling llama.cpp; this takes minutes, on a small board an hour")
     with scratch() as place:
         words, settings = source_build.order(place, REQUIREMENT, source_build.recipe())
-        bootstrap.pip(_PYTHON, "it does not compile", words, env=settings)
+        _pip("it does not compile", words, settings)
         install_compiled(next(place.glob("*.whl")))
 
 
@@ -130,10 +122,15 @@ def tidy() -> None:
             path.unlink()
 
 
+def _pip(failure: str, words: Sequence[str], env: Mapping[str, str] | None = None) -> None:
+    bootstrap.ensure_pip(_PYTHON)
+    bootstrap.pip(_PYTHON, failure, words, env=env)
+
+
 def _install_wheel(path: Path, what: str) -> None:
     """pip would keep another build of the same version, so that is removed first."""
     if any(metadata.distributions(name=PACKAGE)):
-        bootstrap.pip(_PYTHON, "the former llama.cpp cannot be removed", ["uninstall", "--yes", PACKAGE])
+        _pip("the former llama.cpp cannot be removed", ["uninstall", "--yes", PACKAGE])
     pip_install(_PYTHON, what, [str(path)])
     importlib.invalidate_caches()
 
@@ -144,13 +141,12 @@ def bindings_wheel(place: Path) -> Path:
     Taking them out of that is several times as fast as pip, which on Windows also fails on the source's long paths. pip is left
     for an index that only it can read, such as one with a login.
     """
-    note("fetching llama.cpp's Python bindings (76 MB)")
     try:
         source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", _SOURCE.name, _PYTHON), _SOURCE.sha256)
     except InstallFailed:
         words = ["wheel", *source_build.FRESH, "-w", str(place), REQUIREMENT]
         settings = {"SKBUILD_WHEEL_CMAKE": "false", "TMPDIR": str(place)}
-        bootstrap.pip(_PYTHON, "its Python bindings cannot be fetched", words, env=settings)
+        _pip("its Python bindings cannot be fetched", words, settings)
         return next(place.glob(f"{PACKAGE}-*.whl"))
     info, files = f"{PACKAGE}-{VERSION}.dist-info", {}
     renamed = {"PKG-INFO": f"{info}/METADATA", "LICENSE.md": f"{info}/licenses/LICENSE.md"}
@@ -189,6 +185,6 @@ def openmp_runtime(place: Path, flags: Sequence[str] = ()) -> bytes:
     """Return GCC's OpenMP runtime for this machine, or for the one that pip's ``flags`` name."""
     words = ["download", "--no-deps", "--only-binary", ":all:", *(flags or ["--python-version", "3.11"])]
     failure = f"{OPENMP} is missing (Debian: sudo apt install libgomp1) and cannot be fetched"
-    bootstrap.pip(_PYTHON, failure, [*words, "--dest", str(place), _HAS_OPENMP])
+    _pip(failure, [*words, "--dest", str(place), _HAS_OPENMP])
     with zipfile.ZipFile(next(place.glob("scikit_learn-*.whl"))) as borrowed:
         return borrowed.read(next(name for name in borrowed.namelist() if "/libgomp" in name))

@@ -17,7 +17,7 @@ import msgspec
 
 from meshd.inference.llama_engine import location
 from meshd.install import llama
-from meshd.install.archives import this_platform
+from meshd.install.archives import OPENMP, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
@@ -94,7 +94,7 @@ def own_offer() -> dict[str, bytes | Path]:
 def _openmp_files(folder: Path) -> list[Path]:
     """A minimal Linux lacks the OpenMP runtime that the library links to."""
     places = (folder, Path(f"/usr/lib/{this_platform().arch}-linux-gnu"), Path("/usr/lib64"), Path("/usr/lib"))
-    return [place / llama.OPENMP for place in places if (place / llama.OPENMP).is_file()]
+    return [place / OPENMP for place in places if (place / OPENMP).is_file()]
 
 
 def _size(folder: Path) -> int:

@@ -1,6 +1,6 @@
 """Runs commands on the device as root, through `sudo -n` or as the login user.
 
-Never prompts for a password. Every command has a timeout. Raises Trouble, whose message the administrator sees verbatim.
+Never prompts for a password. Every command has a timeout. Raises InstallFailed, whose message the user sees.
 """
 
 from __future__ import annotations
@@ -19,12 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from meshd import system
+from meshd.install.bootstrap import InstallFailed
 
 MAX_OUTPUT = 1 << 20
-
-
-class Trouble(Exception):
-    """An operation failed on this device. The message names it and any known fix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +71,11 @@ def run(
     return Done(ended.returncode, ended.stdout)
 
 
-def must(argv: Sequence[str | Path], what: str, *, timeout_s: float = 60.0, privileged: bool = False) -> str:
-    """Run a command and return its output. Raises Trouble with ``what`` and the last output line."""
-    done = run(argv, timeout_s=timeout_s, privileged=privileged)
+def must(argv: Sequence[str | Path], what: str = "", *, cure: str = "", **options: Any) -> str:
+    """`run` a command and return its output. Raises InstallFailed with ``what`` (default: the command) and the last line."""
+    done = run(argv, **options)
     if done.code:
-        raise Trouble(f"{what}: {done.last_line}")
+        raise InstallFailed(f"{what or ' '.join(map(str, argv))}: {done.last_line}{cure and '; '}{cure}")
     return done.text
 
 
@@ -102,6 +99,13 @@ def run_script(script: str, path: str, timeout_s: float) -> Done:
     finally:
         os.close(reading)
         os.close(writing)
+
+
+def read(path: Path) -> str:
+    """A file's text, "" when there is none."""
+    with contextlib.suppress(OSError):
+        return path.read_text(encoding="utf-8", errors="replace")
+    return ""
 
 
 def kill_tree(pid: int) -> None:

@@ -256,7 +256,7 @@ def prepare_daemon() -> None:
 
 
 def restart(after_s: int) -> NoReturn:
-    """There is no exec, so the successor has another pid. Under `meshd.autostart.keepalive` this only exits."""
+    """There is no exec, so the successor has another pid. Under `meshd.install.services.keepalive` this only exits."""
     if "_MESHD_KEEPALIVE" not in os.environ:
         later = (
             f"import subprocess, sys, time; time.sleep({after_s}); subprocess.Popen(sys.argv[1:], stdout=1, stderr=2)"

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from meshd.autostart import choice
-from meshd.autostart.script import CronJob
-from meshd.autostart.service import AUTHOR, program
 from meshd.cli import run, service
-from meshd.fleet.device import boot_files
 from meshd.fleet.device import service as device
 from meshd.identity.state_folder import StateFolder
+from meshd.install.services import boot_files
+from meshd.install.services import systemd as systemd_unit
+from meshd.install.services.choice import AUTHOR, choose
+from meshd.install.services.script import CronJob
 from meshd.install.shell import Done
 from tests import rooms
 
@@ -48,7 +48,7 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
 def test_a_user_unit_is_installed_shown_and_removed(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(choice, "has_systemd", lambda: True)
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: True)
     state = tmp_path / "state of mine"
     assert run(["service", "install", "--user", "--state-dir", str(state)]) == 0
     unit = tmp_path / "home/.config/systemd/user/meshd.service"
@@ -71,8 +71,8 @@ def test_a_user_unit_is_installed_shown_and_removed(
 def test_a_system_unit_needs_root_and_runs_as_who_called_sudo(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(choice, "has_systemd", lambda: True)
-    monkeypatch.setattr("meshd.autostart.systemd._SYSTEM_UNIT", tmp_path / "meshd.service")
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: True)
+    monkeypatch.setattr("meshd.install.services.systemd._SYSTEM_UNIT", tmp_path / "meshd.service")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert run(["service", "install", "--state-dir", str(tmp_path)]) == 1
     assert "--user" in capsys.readouterr().err
@@ -83,7 +83,8 @@ def test_a_system_unit_needs_root_and_runs_as_who_called_sudo(
     text = (tmp_path / "meshd.service").read_text()
     for line in ("User=nobody", "ProtectSystem=strict", "CapabilityBoundingSet=", "WantedBy=multi-user.target"):
         assert line in text.splitlines()
-    assert f'ReadWritePaths="{tmp_path / "s"}"' in text
+    writable = [line for line in text.splitlines() if line.startswith("ReadWritePaths")]
+    assert writable == [f'ReadWritePaths="{tmp_path / "s"}"', f'ReadWritePaths="-{sys.prefix}"']
 
 
 @pytest.mark.parametrize("systemd", [True, False])
@@ -94,7 +95,7 @@ def test_nothing_is_installed_beside_a_daemon_that_was_started_by_hand(
     capsys: pytest.CaptureFixture[str],
     systemd: bool,
 ) -> None:
-    monkeypatch.setattr(choice, "has_systemd", lambda: systemd)
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: systemd)
     with StateFolder(tmp_path / "state"):
         assert run(["service", "install", "--user", "--state-dir", str(tmp_path / "state")]) == 1
     assert f"meshd runs here already (process {os.getpid()})" in capsys.readouterr().err
@@ -114,7 +115,11 @@ def test_systemd_has_nothing_to_say_about_the_unit(tmp_path: Path) -> None:
 def test_the_example_unit_is_what_is_installed() -> None:
     example = (DEPLOY / "meshd.service").read_text()
     made = boot_files.unit(
-        Path("/home/meshd/.venv/bin/meshd"), Path("/home/meshd/.local/share/meshd"), user="meshd", author=AUTHOR
+        Path("/home/meshd/.venv/bin/meshd"),
+        Path("/home/meshd/.local/share/meshd"),
+        user="meshd",
+        author=AUTHOR,
+        engines=Path("/home/meshd/.venv"),
     )
     assert example == made
 
@@ -123,7 +128,7 @@ def test_the_example_unit_is_what_is_installed() -> None:
 def test_without_systemd_a_script_keeps_the_node_running(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(choice, "has_systemd", lambda: False)
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: False)
     state = tmp_path / "state"
     state.mkdir()
     http, mesh = rooms.ports()
@@ -152,9 +157,8 @@ def test_a_cron_that_may_not_know_reboot_is_pointed_out(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Alpine and OpenWrt have BusyBox's, a link to the one program."""
-    monkeypatch.setattr(choice, "has_systemd", lambda: False)
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: False)
     monkeypatch.setattr(CronJob, "install", lambda _: None)
-    monkeypatch.setattr(device, "kind", lambda: "cron")
     monkeypatch.setattr(device, "run", lambda *_words, **_more: Done(0, ""))  # a cron runs
     arguments = ["service", "install", "--state-dir", str(tmp_path)]
     assert (run(arguments), capsys.readouterr().err, device.boot_warning()) == (0, "", "")
@@ -171,4 +175,4 @@ def test_a_cron_that_may_not_know_reboot_is_pointed_out(
 
 
 def test_the_program_is_the_one_of_this_environment() -> None:
-    assert program() == Path(sys.executable).with_name("meshd")
+    assert choose(per_user=True, state=None).paths.program == Path(sys.executable).with_name("meshd")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.fleet.device.boot_files import cron_table, run_script, unit, without_cron_line
+from meshd.install.services.boot_files import cron_table, run_script, unit, without_cron_line
 
 HOME = Path("/home/pi/.meshd")
 

@@ -9,7 +9,6 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -220,13 +219,12 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
     place.mkdir()
     seen: list[str] = []
 
-    def pip(words: list[str], **_more: Any) -> subprocess.CompletedProcess[str]:
-        copy = Path(words[-1])
+    def pip(words: list[Path], _scratch: Path) -> None:
+        copy = words[-1]
         seen.extend(str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file())
         (place / "meshd-1-py3-none-any.whl").touch()
-        return subprocess.CompletedProcess(words, 0, "")
 
-    monkeypatch.setattr(subprocess, "run", pip)
+    monkeypatch.setattr("meshd.fleet.device.pip.call", pip)
     assert build(source, place) == place / "meshd-1-py3-none-any.whl"
     assert sorted(seen) == ["LICENSE", "README.md", "meshd/__init__.py", "pyproject.toml"]
     assert [path.name for path in place.iterdir()] == ["meshd-1-py3-none-any.whl"]
@@ -235,35 +233,36 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
 # --- what each half may need ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("files", "more"),
-    [
-        ("user_text.py", ()),
-        ("install/bootstrap.py", ()),
-        ("fleet/device/*.py", ("meshd.fleet.device", "meshd.system", "meshd.user_text")),
-        (
-            "fleet/**/*.py",
-            (
-                "meshd.fleet",
-                "meshd.__version__",
-                "meshd.system",
-                "meshd.install.bootstrap",
-                "meshd.install.wheel",
-                "meshd.errors",
-                "meshd.user_text",
-            ),
-        ),
-    ],
-)
-def test_neither_half_needs_anything_installed(files: str, more: tuple[str, ...]) -> None:
-    wrong = []
-    for path in sorted((ROOT / "meshd").glob(files)):
-        for node in ast.walk(ast.parse(path.read_text())):
-            names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
-            names += [f"{node.module}.{alias.name}" for alias in node.names] if isinstance(node, ast.ImportFrom) else []
-            foreign = [name for name in names if name.partition(".")[0] not in sys.stdlib_module_names]
-            wrong += [f"{path.name} imports {name}" for name in foreign if not name.startswith(more)]
-    assert wrong == []
+def imported_by(name: str) -> set[str]:
+    """The modules that a module of meshd imports at run time, inside its functions too."""
+    path = ROOT / name.replace(".", "/")
+    tree, found = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text()), set()
+    tree.body = [
+        node for node in tree.body if not (isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test))
+    ]
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            for inner in (f"{node.module}.{alias.name}" for alias in node.names):
+                place = ROOT / inner.replace(".", "/")
+                found.add(inner if place.is_dir() or place.with_suffix(".py").exists() else str(node.module))
+    return {each for each in found if each.partition(".")[0] not in sys.stdlib_module_names}
+
+
+def test_the_installer_and_the_agent_need_nothing_that_is_not_sent() -> None:
+    assert imported_by("meshd.install.bootstrap") == set()
+    for index, name in enumerate(agent.MODULES):
+        assert imported_by(name) <= {"meshd.system", *agent.MODULES[:index]}, name
+
+
+def test_the_administrator_needs_nothing_installed() -> None:
+    reached = {"meshd.system"}
+    waiting = {".".join(path.relative_to(ROOT).with_suffix("").parts) for path in (ROOT / "meshd/fleet").rglob("*.py")}
+    while waiting:
+        reached.add(name := waiting.pop())
+        assert name.partition(".")[0] == "meshd"
+        waiting |= imported_by(name) - reached
 
 
 def test_the_script_runs_without_any_installed_package() -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from meshd.fleet.device import environments, places, service
-from meshd.install.shell import Trouble
+from meshd.install.bootstrap import InstallFailed
 
 
 def test_a_python_whose_tarfile_knows_no_filters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_torch_that_could_not_be_installed_is_tried_again(monkeypatch: pytest.
 
     def pip(_place: Path, _carried: Path, _request: dict[str, Any], what: list[str]) -> None:
         if what[0].endswith("[engine]") and not online:
-            raise Trouble("pip install: no route to host")
+            raise InstallFailed("pip install: no route to host")
         installed.extend(what)
 
     def build(engine: bool = True) -> dict[str, Any]:
@@ -101,12 +101,12 @@ def test_a_torch_that_could_not_be_installed_is_tried_again(monkeypatch: pytest.
     monkeypatch.setattr(environments, "_add_packages", pip)
     first = {"version": "1.2", "engine": False, "extra": "engine", "warning": "pip install: no route to host"}
     assert build() == first
-    (places.environments() / "1.2-a" / "bin").mkdir()  # what runs there must stay
+    (places.environments() / "1.2-a" / "bin/running").touch()  # what runs there must stay
     assert (build(), installed) == (first, ["w"])
     online = True
     assert build() == build(engine=False) == {"version": "1.2", "engine": True, "extra": "engine", "warning": ""}
     assert installed == ["w", "w[engine]"]
-    assert (places.environments() / "1.2-a" / "bin").exists()
+    assert (places.environments() / "1.2-a" / "bin/running").exists()
 
 
 def test_a_bundle_is_installed_shared_and_verified(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

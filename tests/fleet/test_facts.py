@@ -38,4 +38,4 @@ def test_a_phone_that_tells_nobody_can_be_equipped_all_the_same(monkeypatch: pyt
 def test_a_32_bit_system_on_a_64_bit_kernel_gets_32_bit_wheels(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.machine", lambda: "aarch64")
     monkeypatch.setattr("sys.maxsize", 2**31 - 1)
-    assert facts._arch() == "armv7l"
+    assert facts.facts()["arch"] == "armv7l"

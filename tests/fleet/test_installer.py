@@ -18,7 +18,6 @@ from meshd.fleet.software import Wish, is_downgrade
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.shell import Trouble
 from tests.fleet.test_interrupted import KEY, Asker, cargo
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'
@@ -37,8 +36,8 @@ class Board(Asker):
         if do in ("bundle", "take"):
             try:
                 return getattr(outbox, do)(request)
-            except Trouble as trouble:
-                raise DeviceFailed(str(trouble)) from None
+            except InstallFailed as failed:
+                raise DeviceFailed(str(failed)) from None
         if do == "set_pip":
             with request["payload"].open("rb") as payload:
                 return main.answers({"do": do}, payload)
@@ -58,7 +57,7 @@ class Index:
     def __call__(self, words, folder):
         self.calls.append(words)
         if self.refused in words:
-            raise Trouble("no network")
+            raise InstallFailed("no network")
         for name in {"trio", "torch"} & {wheels.package_of(str(word)) for word in words}:
             zipfile.ZipFile(folder / f"{name}-{wheels.pins()[name]}-py3-none-any.whl", "w").close()
 

@@ -6,6 +6,7 @@ import time
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +23,8 @@ from meshd.fleet.software import Wish
 from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet
-from meshd.install.shell import Done, Trouble
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import Done
 
 KEY = "mesh-key-v1:A"
 ONE = Device("one")
@@ -125,8 +127,9 @@ def test_what_a_daemon_was_not_told_is_a_reason_to_restart_it(tmp_path: Path, co
 
 
 def test_a_device_notes_what_its_daemon_was_not_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("stop", "start", "install"):
+    for name in ("stop", "start"):
         monkeypatch.setattr(service, name, lambda **_: None)
+    monkeypatch.setattr(service, "chosen", lambda: SimpleNamespace(register=lambda: None, kind="cron"))
     monkeypatch.setattr(main, "run", lambda *_words, **_more: Done(0, ""))
     changes: list[Callable[[], object]] = [
         lambda: main._set_config({"text": ""}),
@@ -144,14 +147,14 @@ def test_a_device_notes_what_its_daemon_was_not_told(monkeypatch: pytest.MonkeyP
 
 def test_a_device_that_leaves_keeps_no_key_whatever_cannot_be_undone(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse() -> list[str]:
-        raise Trouble("undoing ufw: no")
+        raise InstallFailed("undoing ufw: no")
 
     monkeypatch.setattr(preparing, "undo_all", refuse)
     for name in ("stop", "uninstall"):
         monkeypatch.setattr(service, name, lambda: None)
     key = places.state() / "mesh.key"
     places.write_whole(key, KEY)
-    with pytest.raises(Trouble):
+    with pytest.raises(InstallFailed):
         main._remove({"purge": False})
     assert not key.exists()
 

@@ -10,7 +10,7 @@ import pytest
 from meshd.fleet.device import places, preparing
 from meshd.fleet.preparations import Preparation, preparations
 from meshd.install import shell
-from meshd.install.shell import Trouble
+from meshd.install.bootstrap import InstallFailed
 
 BY_NAME = {step.name: step for step in preparations(8090, 8091)}
 
@@ -137,7 +137,7 @@ def test_a_preparation_is_done_once_and_undone(device: Path) -> None:
 
 def test_the_way_back_is_stored_before_the_change(device: Path) -> None:
     step = a_step(device) | {"do": f"touch {device}/thing; exit 1"}
-    with pytest.raises(Trouble, match="make the thing"):
+    with pytest.raises(InstallFailed, match="make the thing"):
         preparing.do(step)
     assert (places.undo() / "thing").exists()
     assert preparing.undo_all() == ["thing"]
@@ -145,13 +145,13 @@ def test_the_way_back_is_stored_before_the_change(device: Path) -> None:
 
 
 def test_a_change_without_effect_is_said(device: Path) -> None:
-    with pytest.raises(Trouble, match="had no effect"):
+    with pytest.raises(InstallFailed, match="had no effect"):
         preparing.do(a_step(device) | {"do": "true"})
 
 
 def test_an_undo_that_fails_is_kept(device: Path) -> None:
     preparing.do(a_step(device) | {"undo": "exit 1"})
-    with pytest.raises(Trouble, match="undoing thing"):
+    with pytest.raises(InstallFailed, match="undoing thing"):
         preparing.undo_all()
     assert (places.undo() / "thing").exists()
 

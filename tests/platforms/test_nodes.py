@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from meshd import system
-from meshd.autostart import keepalive
 from meshd.cli.local_room import LocalRoom
 from meshd.client import Client
+from meshd.install.services import keepalive
 from tests import rooms
 from tests.test_imports import modules
 

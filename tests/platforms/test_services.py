@@ -13,10 +13,10 @@ from xml.etree import ElementTree
 import pytest
 
 from meshd import system
-from meshd.autostart import keepalive, launchd, script
 from meshd.cli import run
 from meshd.identity.state_folder import StateFolder
 from meshd.install import shell
+from meshd.install.services import keepalive, launchd, script
 from tests.rooms import until
 
 
@@ -152,6 +152,13 @@ def test_termux_boot_starts_the_script(manager, tmp_path, monkeypatch, capsys):
     until(lambda: starts.read_text() == "\n\n", "it is started by the installation and by the boot")
     assert manager.service("uninstall") == 0
     assert not hook.exists()
+
+
+@pytest.mark.parametrize("module", ["meshd.autostart.keepalive", "meshd.fleet.device.watchdog"])
+def test_services_of_earlier_versions_find_their_programs(module):
+    ended = subprocess.run([sys.executable, "-m", module], capture_output=True, text=True, check=False)
+    assert f"{Path('install/services', module.rpartition('.')[2])}.py" in ended.stderr
+    assert "sys.argv[1]" in ended.stderr
 
 
 def test_the_supervisor_rotates_the_log_and_gives_up_on_a_wrong_setting(tmp_path, monkeypatch):

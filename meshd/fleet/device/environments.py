@@ -10,22 +10,21 @@ import contextlib
 import json
 import os
 import shutil
-import sys
-import tarfile
 from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any
 
 from meshd import system
-from meshd.fleet.device import pip, places, service, unpack
-from meshd.install.shell import Trouble, must, run
+from meshd.fleet.device import library, pip, places, service, unpack
+from meshd.install import bootstrap
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import must, read, run
 
 COMPLETE = "complete.json"
 MANIFEST = "manifest.json"  # the size of every installed file
 ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # by pip's extra
 _MODULES = {"engine": "torch, transformers", "gguf": "llama_cpp"}
-_SITE = "lib/python*/site-packages"
 
 
 def current() -> str:
@@ -41,7 +40,7 @@ def described(stamp: str) -> dict[str, Any] | None:
 
 def _document(path: Path) -> dict[str, Any] | None:
     try:
-        return dict(json.loads(places.read(path)))
+        return dict(json.loads(read(path)))
     except (TypeError, ValueError):
         return None
 
@@ -54,7 +53,7 @@ def damage() -> str:
         return f"{changed.rpartition('site-packages/')[2]} is missing or damaged"
     try:
         _version(places.environment())
-    except (Trouble, OSError) as error:
+    except (InstallFailed, OSError) as error:
         return str(error)
     return ""
 
@@ -71,7 +70,8 @@ def _changed_file(place: Path) -> str:
 def _sizes(place: Path) -> Iterator[tuple[str, int]]:
     for folder, _, names in chain(os.walk(place / "lib"), os.walk(place / "bin")):
         for path in (Path(folder, name) for name in names if not folder.endswith("__pycache__")):
-            if not path.is_symlink():  # the interpreter changes with the system
+            # The interpreter changes with the system, and the mark with `meshd install`.
+            if not path.is_symlink() and path.name != bootstrap.HELD:
                 yield str(path).removeprefix(f"{place}/"), path.stat().st_size
 
 
@@ -112,9 +112,10 @@ def _locked() -> Iterator[None]:
 
 def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: bool) -> dict[str, Any]:
     if anew:
-        _make_venv(place, request)
+        (place / COMPLETE).unlink(missing_ok=True)
+        bootstrap.make_environment(place, shared=request["system_site_packages"])
     carried, extra = place / "wheels", request["extra"]
-    _receive(wheels, carried)
+    places.receive(wheels, carried)
     warning = ""
     if request.get("reuse"):
         _share_packages(places.environment(), place)
@@ -127,28 +128,12 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
     about = {"version": _version(place), "engine": bool(extra and not warning), "extra": extra, "warning": warning}
     about |= request.get("labels", {})
     places.write_whole(place / MANIFEST, json.dumps(dict(_sizes(place))))
+    bootstrap.hold_engines(
+        place, held=not about["engine"]
+    )  # an entry stays one until the administrator decides otherwise
     places.write_whole(place / COMPLETE, json.dumps(about))
     _compile_later(place)
     return about
-
-
-def _make_venv(place: Path, request: dict[str, Any]) -> None:
-    (place / COMPLETE).unlink(missing_ok=True)
-    shutil.rmtree(place, ignore_errors=True)
-    place.mkdir(parents=True, exist_ok=True)
-    flags = ["--system-site-packages"] if request["system_site_packages"] else []
-    must([sys.executable, "-m", "venv", "--without-pip", *flags, place], "no Python environment can be made")
-
-
-def _receive(wheels: IO[bytes], folder: Path) -> None:
-    shutil.rmtree(folder, ignore_errors=True)
-    try:
-        with tarfile.open(fileobj=wheels, mode="r|", bufsize=1 << 16) as tar:
-            # Debian 12's Python 3.11.2 has no extraction filters or argument for them. The tar comes from the administrator.
-            tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _path: member)
-            tar.extractall(folder)  # noqa: S202 - filtered where supported
-    except tarfile.TarError as error:
-        raise Trouble(f"the wheels did not arrive whole: {error}") from None
 
 
 def _share_packages(source: Path, place: Path) -> None:
@@ -160,9 +145,11 @@ def _share_packages(source: Path, place: Path) -> None:
         except (OSError, AttributeError):  # Android has no hard links
             shutil.copy2(old, new)
 
-    for site in source.glob(_SITE):
+    for site in bootstrap.sites(source):
         ours = shutil.ignore_patterns("meshd", "meshd-*")
-        shutil.copytree(site, place / site.relative_to(source), ignore=ours, copy_function=link, dirs_exist_ok=True)
+        shutil.copytree(
+            site, place / site.relative_to(source), symlinks=True, ignore=ours, copy_function=link, dirs_exist_ok=True
+        )
 
 
 def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
@@ -171,9 +158,12 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
     try:
         _add_packages(place, carried, request, [f"{request['wheel']}[{extra}]", *request.get("beside", ())])
         tried = f"import {_MODULES[extra]}"
+        if request.get("archive"):
+            library.copy_into(bootstrap.sites(place)[0], request["archive"])
+            tried = "import meshd.inference.llama_engine.bindings"
         must([place / "bin/python", "-P", "-c", tried], f"{ENGINE_NAMES[extra]} does not run here", timeout_s=900)
-    except Trouble as trouble:
-        return str(trouble)
+    except InstallFailed as failed:
+        return str(failed)
     return ""
 
 
@@ -222,7 +212,7 @@ def tidy() -> None:
 def _delete_others(*kept: str) -> None:
     """A running daemon's environment stays too, because it spawns its workers from there."""
     running = service.running()
-    words = places.read(Path(f"/proc/{running}/cmdline")) if running is not None else ""
+    words = read(Path(f"/proc/{running}/cmdline")) if running is not None else ""
     for other in places.environments().iterdir():
         if other.name not in kept and f"/{other.name}/" not in words:
             shutil.rmtree(other, ignore_errors=True)

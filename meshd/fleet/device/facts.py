@@ -12,12 +12,15 @@ import shutil
 import socket
 import struct
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from meshd import user_text
 from meshd.fleet.device import environments, launcher, pip, places, service
-from meshd.install.shell import privilege, run
+from meshd.install import archives, source_build
+from meshd.install.bootstrap import architecture, is_termux
+from meshd.install.shell import privilege, read, run
 
 MB = 1 << 20
 _SIOCGIFHWADDR = 0x8927
@@ -27,7 +30,9 @@ def facts() -> dict[str, Any]:
     """Return all facts as one document."""
     stamp = environments.current()
     return {
-        "arch": _arch(),
+        "arch": architecture(),
+        "platform": asdict(archives.this_platform()),
+        "lacks_openmp": platform.system() == "Linux" and not archives.loads(archives.OPENMP),
         "libc": "".join(platform.libc_ver()),
         "nvidia": shutil.which("nvidia-smi") is not None,
         "machine": _machine(),
@@ -39,20 +44,20 @@ def facts() -> dict[str, Any]:
         "user": getpass.getuser(),
         "privilege": privilege(),
         "service": service.kind(),
-        "termux": places.is_termux(),
-        "ram_mb": _ram_bytes() // MB,
+        "termux": is_termux(),
+        "ram_mb": source_build.memory_mb(),
         "disk_free_mb": disk_free_mb(),
         "stamp": stamp,
         "environment": environments.described(stamp),
         "key": key_hash(places.read_edited(places.state() / "mesh.key")),
         "read_key": "".join(re.findall("mesh-read-[0-9a-f]{40}", places.read_edited(places.state() / "read.key"))[:1]),
         "on_path": launcher.is_installed(),
-        "identity": _hash(places.read(places.state() / "node.key")),
+        "identity": _hash(read(places.state() / "node.key")),
         "macs": _macs(),
         "config": places.read_edited(places.state() / "meshd.toml"),
         "blocked": places.read_edited(places.state() / "blocked"),
-        "range": places.read(places.state() / "range.json"),
-        "installed": service.is_installed(),
+        "range": read(places.state() / "range.json"),
+        "installed": service.chosen().is_current(),
         "running": service.running(),
         "untold": places.untold().exists(),
         "boot_warning": service.boot_warning(),
@@ -79,19 +84,9 @@ def _hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest() if text else ""
 
 
-def _arch() -> str:
-    """Return this Python's architecture. 32-bit Raspberry Pi OS runs on a 64-bit kernel, which uname reports."""
-    kernel = platform.machine()
-    return (
-        kernel
-        if sys.maxsize > 1 << 32
-        else {"aarch64": "armv7l", "armv8l": "armv7l", "x86_64": "i686"}.get(kernel, kernel)
-    )
-
-
 def _machine() -> str:
     """Return a value that two logins share only if they reach the same home on the same running machine; "" if unknown."""
-    boot = places.read(Path("/proc/sys/kernel/random/boot_id")) or run(["sysctl", "-n", "kern.bootsessionuuid"]).text
+    boot = read(Path("/proc/sys/kernel/random/boot_id")) or run(["sysctl", "-n", "kern.bootsessionuuid"]).text
     if not re.fullmatch(r"[\w-]{36}\s*", boot):
         return ""
     folders = [path.stat() for path in (Path.home(), Path("/proc/self/ns/net")) if os.access(path, os.F_OK)]
@@ -100,7 +95,7 @@ def _machine() -> str:
 
 def _kind() -> str:
     """Return a hash shared by binary-compatible devices. If the CPU features are unreadable, it is unique to the host."""
-    lines = places.read(Path("/proc/cpuinfo")).splitlines()
+    lines = read(Path("/proc/cpuinfo")).splitlines()
     features = sorted({line for line in lines if line.startswith(("flags", "Features", "isa"))})
     return _hash(repr((platform.system(), platform.libc_ver(), features or socket.gethostname())))
 
@@ -125,13 +120,6 @@ def _hardware_address(interface: str) -> set[bytes]:
         with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
             return {fcntl.ioctl(asked, _SIOCGIFHWADDR, struct.pack("256s", interface.encode()[:15]))[18:24]}
     return set()
-
-
-def _ram_bytes() -> int:
-    size = 0
-    if sys.platform != "win32":
-        size = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return size
 
 
 def _existing(path: Path) -> Path:

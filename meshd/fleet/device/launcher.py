@@ -6,12 +6,13 @@ import os
 from pathlib import Path
 
 from meshd.fleet.device import places
+from meshd.install.bootstrap import is_termux
 from meshd.install.shell import privilege, run
 
 
 def _links() -> dict[Path, bool]:
     """Return the possible links, the best first, and whether each needs root."""
-    if places.is_termux():
+    if is_termux():
         return {Path(os.environ["PREFIX"], "bin/meshd"): False}
     own = {Path.home() / ".local/bin/meshd": False}
     return own if privilege() == "user" else {Path("/usr/local/bin/meshd"): True, **own}

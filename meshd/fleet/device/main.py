@@ -1,7 +1,7 @@
 """The agent's dispatcher: answers the requests on stdin until it ends.
 
 A request is a JSON line ``{"do": NAME, "size": N, ...}`` followed by N bytes of payload (wheels, or pip). A response is a line
-of JSON prefixed with ``meshd-answer:``, to distinguish it from login shell output. A Trouble becomes ``{"trouble": message}``.
+of JSON prefixed with ``meshd-answer:``, to distinguish it from login shell output. A failure becomes ``{"trouble": message}``.
 """
 
 from __future__ import annotations
@@ -16,8 +16,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from meshd.fleet.device import environments, facts, launcher, logs, outbox, pip, places, preparing, room, service
-from meshd.install.shell import Trouble, must, run, run_script
+from meshd.fleet.device import (
+    environments,
+    facts,
+    launcher,
+    library,
+    logs,
+    outbox,
+    pip,
+    places,
+    preparing,
+    room,
+    service,
+)
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import must, read, run, run_script
 
 MARK = "meshd-answer:"
 Request = dict[str, Any]
@@ -47,8 +60,8 @@ def main() -> None:
         payload = io.BufferedReader(_Payload(stdin, request["size"]))
         try:
             answer = answers(request, payload)
-        except Trouble as trouble:
-            answer = {"trouble": str(trouble)}
+        except InstallFailed as failed:
+            answer = {"trouble": str(failed)}
         except OSError as error:
             answer = {"trouble": f"{request['do']}: {error}"[:500]}
         while payload.read(1 << 18):  # what the request did not need
@@ -58,9 +71,11 @@ def main() -> None:
 
 
 def answers(request: Request, payload: BinaryIO) -> dict[str, Any]:
-    """The answer to one request. Raises Trouble, OSError."""
+    """The answer to one request. Raises InstallFailed, OSError."""
     if request["do"] == "build":
         return environments.build(request, payload)
+    if request["do"] == "library":
+        return library.receive(request, payload)
     if request["do"] == "set_pip":
         pip.receive(payload.read())
         return {}
@@ -98,12 +113,12 @@ def _new_key(_request: Request) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(dir=places.home()) as folder:
         path = Path(folder) / "mesh.key"
         must([places.meshd(), "key", "new", "--mesh-key", path], "meshd key new")
-        return {"lines": facts.key_lines(places.read(path))}
+        return {"lines": facts.key_lines(read(path))}
 
 
 def _api_key(request: Request) -> dict[str, Any]:
     if facts.key_hash(places.read_edited(places.state() / "mesh.key")) != request["ring_hash"]:
-        raise Trouble("it does not have the fleet's mesh key")
+        raise InstallFailed("it does not have the fleet's mesh key")
     return {"key": must([places.meshd(), "key", "show", "--api"], "meshd key show").split()[-1]}
 
 
@@ -119,7 +134,7 @@ def _mesh_ids() -> list[str]:
 
 
 def _check_config(request: Request) -> dict[str, Any]:
-    """Raise Trouble unless this device's meshd accepts the settings."""
+    """Raise InstallFailed unless this device's meshd accepts the settings."""
     trial = places.state() / "meshd.toml.new"
     places.write_whole(trial, request["text"])
     check = "import sys; from meshd.config import load; load(['--config', sys.argv[1]])"
@@ -127,7 +142,7 @@ def _check_config(request: Request) -> dict[str, Any]:
     trial.unlink()
     if judged.code:
         cause = judged.last_line.rpartition("UsageError: ")[2].removeprefix(f"{trial}: ")
-        raise Trouble(f"meshd does not accept the settings: {cause}")
+        raise InstallFailed(f"meshd does not accept the settings: {cause}")
     return {}
 
 
@@ -148,7 +163,7 @@ def _elect(request: Request) -> dict[str, Any]:
     options = ["--capacity-mb", str(request["capacity_mb"])] if request["capacity_mb"] is not None else []
     asked = run([places.meshd(), "elect", "--seed", request["seed"], "--json", *options])
     if asked.code not in (0, 3):  # 3: every range has its target; the result is an extra replica
-        raise Trouble(asked.last_line)
+        raise InstallFailed(asked.last_line)
     return {"layers": json.loads(next(line for line in asked.text.splitlines() if line.startswith("{")))["layers"]}
 
 
@@ -169,7 +184,7 @@ def _identity(request: Request) -> dict[str, Any]:
 
 def _install_service(_request: Request) -> dict[str, Any]:
     places.write_whole(places.untold(), "")
-    service.install()
+    service.chosen().register()
     return {"service": service.kind()}
 
 

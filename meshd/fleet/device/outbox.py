@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import base64
-import os
 import shutil
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import pip, places
-from meshd.install.shell import Trouble
+from meshd.install import source_build
 
 _PIECE = 4 << 20
 
@@ -24,14 +23,10 @@ def bundle(request: dict[str, Any]) -> dict[str, Any]:
 
 def compile_llama(request: dict[str, Any]) -> dict[str, Any]:
     """Compile ``requirement`` for this CPU with the CMake settings ``recipe``."""
-    if not shutil.which(os.environ.get("CXX", "c++")):
-        raise Trouble("no C++ compiler; install one there (Debian: build-essential), or bring a wheel with --wheels")
+    source_build.require_compiler()
     place = _new_folder()
-    (place / "recipe.cmake").write_text(request["recipe"], encoding="utf-8")
-    jobs = max(1, min(os.cpu_count() or 1, request["ram_mb"] // 1024))  # a compiler takes up to 1 GB
-    settings = {"CMAKE_ARGS": f"-C '{place}/recipe.cmake'", "CMAKE_BUILD_PARALLEL_LEVEL": str(jobs)}
-    fresh = ["--no-cache-dir", "--no-binary", "llama-cpp-python"]  # other wheels ignore both the recipe and the CPU
-    pip.call(["wheel", "--no-deps", *fresh, "-w", place, request["requirement"]], place, env=settings)
+    words, settings = source_build.order(place, request["requirement"], request["recipe"])
+    pip.call(words, place, env=settings)
     return _listing(place)
 
 

@@ -1,4 +1,4 @@
-"""Runs pip without installing it: downloads, builds and installs wheels. Raises Trouble.
+"""Runs pip without installing it: downloads, builds and installs wheels. Raises InstallFailed.
 
 `fetch` also runs on the administrator's machine, to download for a device of another kind.
 """
@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import importlib.util
-import re
 import shutil
 import sys
 import sysconfig
@@ -16,10 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import places
-from meshd.install.shell import Trouble, run
+from meshd.install import bootstrap
+from meshd.install.bootstrap import InstallFailed
 
-TORCH_CPU = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for Linux brings 3 GB of CUDA
-PIP_S = 4 * 3600.0  # a small board may have to compile
 _SENT = "pip.zip"
 
 
@@ -27,19 +25,9 @@ def call(
     words: Sequence[str | Path], scratch: Path, *, python: Path | None = None, env: Mapping[str, str] | None = None
 ) -> None:
     """Run pip for ``python`` (default: this one). ``scratch`` replaces /tmp, which is often in RAM on small boards."""
-    variables = {"TMPDIR": str(scratch), **(env or {})}
-    if places.is_termux():  # Rust packages do not build without it
-        variables["ANDROID_API_LEVEL"] = str(sysconfig.get_config_var("ANDROID_API_LEVEL") or 24)
-    quiet = ["--quiet", "--disable-pip-version-check", "--no-input", "--retries", "2"]
     with tempfile.TemporaryDirectory(dir=scratch) as place:
-        done = run([*_command(python, Path(place)), *quiet, *words], timeout_s=PIP_S, env=variables)
-    if done.code:
-        raise Trouble(f"pip {words[0]}: {_cause(done.text) or done.last_line}")
-
-
-def _cause(output: str) -> str:
-    errors = re.findall(r"^\s*ERROR: (?!.*for help visit)(.+)", output, re.MULTILINE)
-    return "".join(errors[-1:]) + (" (the package index does not answer)" if errors and "Retrying" in output else "")
+        runner, variables = _command(python, Path(place)), {"TMPDIR": str(scratch), **(env or {})}
+        bootstrap.pip(runner, f"pip {words[0]}", ["--retries", "2", *words], progress=False, env=variables)
 
 
 def bundled() -> Path | None:
@@ -67,7 +55,7 @@ def _command(python: Path | None, place: Path) -> list[str | Path]:
         return [sys.executable, "-m", "pip", *(["--python", str(python)] if python else [])]
     archive = bundled() or places.home() / _SENT
     if not archive.exists():
-        raise Trouble(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
+        raise InstallFailed(f"{sys.executable} has no pip; install it (Debian: python3-venv)")
     shutil.unpack_archive(archive, place, "zip")  # zipimport would compile every module twice
     return [python or sys.executable, place / "pip/__pip-runner__.py"]
 
@@ -82,8 +70,8 @@ def fetch(folder: Path, order: dict[str, Any], how: Sequence[str]) -> None:
         wanted.append(torch)
         try:
             call([*how, "--no-deps", torch], folder)
-        except Trouble:
-            call([*how, "--no-deps", "--index-url", TORCH_CPU, torch], folder)
+        except InstallFailed:
+            call([*how, "--no-deps", "--index-url", bootstrap.TORCH_INDEX, torch], folder)
     pins = folder / "pins.txt"
     pins.write_text("".join(f"{name}=={version}\n" for name, version in order["pins"].items()), encoding="utf-8")
     call([*how, "--find-links", folder, "--constraint", pins, *wanted], folder)

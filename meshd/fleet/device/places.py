@@ -5,11 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
-import tempfile
+import shutil
+import tarfile
 from pathlib import Path
+from typing import IO
 
 from meshd import user_text
-from meshd.install.shell import Trouble
+from meshd.identity import state_folder
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import read
 
 
 def home() -> Path:
@@ -59,31 +63,27 @@ def log() -> Path:
     return home() / "log"
 
 
-def is_termux() -> bool:
-    """Return whether this is Termux on Android."""
-    return "com.termux" in os.environ.get("PREFIX", "")
-
-
 def write_whole(path: Path, text: str, mode: int = 0o600) -> None:
-    """Replace a file atomically, creating its folder (0700). Raises Trouble."""
+    """Replace a file atomically, creating its folder (0700). Raises InstallFailed."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-        with os.fdopen(fd, "w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        os.chmod(temporary, mode)  # noqa: PTH101 - a path from mkstemp
-        os.replace(temporary, path)  # noqa: PTH105 - a path from mkstemp
+        state_folder.write_whole(path, text.encode())
+        path.chmod(mode)
     except OSError as error:
-        raise Trouble(f"{path} cannot be written: {error.strerror or error}") from error
+        raise InstallFailed(f"{path} cannot be written: {error.strerror or error}") from error
 
 
-def read(path: Path) -> str:
-    """A file's text, "" when there is none."""
-    with contextlib.suppress(OSError):
-        return path.read_text(encoding="utf-8", errors="replace")
-    return ""
+def receive(files: IO[bytes], folder: Path) -> None:
+    """Make ``folder`` hold just the files of a tar from the administrator. Raises InstallFailed."""
+    shutil.rmtree(folder, ignore_errors=True)
+    home().mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        with tarfile.open(fileobj=files, mode="r|", bufsize=1 << 16) as tar:
+            # Debian 12's Python 3.11.2 has no extraction filters or argument for them.
+            tar.extraction_filter = getattr(tarfile, "data_filter", lambda member, _path: member)
+            tar.extractall(folder)  # noqa: S202 - filtered where supported
+    except tarfile.TarError as error:
+        raise InstallFailed(f"the files did not arrive whole: {error}") from None
 
 
 def read_edited(path: Path) -> str:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from meshd.fleet.device import places
-from meshd.install.shell import Trouble, privilege, run
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.shell import privilege, read, run
 
 FINE, TO_DO, NOT_OURS = 0, 10, 20
 _PRELUDE = "PATH=$PATH:/usr/sbin:/sbin\n"
@@ -33,26 +34,26 @@ def check(preparations: list[dict[str, Any]]) -> list[dict[str, str]]:
 
 
 def do(preparation: dict[str, Any]) -> None:
-    """Apply the change and verify it with the check. Raises Trouble."""
+    """Apply the change and verify it with the check. Raises InstallFailed."""
     name = preparation["name"]
     script = places.undo() / name
     if preparation["undo"] and not script.exists():
         places.write_whole(script, preparation["undo"], 0o700)
     done = run(["sh", "-e", "-c", _PRELUDE + preparation["do"]], timeout_s=3600, privileged=preparation["needs_root"])
     if done.code:
-        raise Trouble(f"{preparation['change']}: {done.last_line}")
+        raise InstallFailed(f"{preparation['change']}: {done.last_line}")
     if run(["sh", "-c", _PRELUDE + preparation["check"]], privileged=True).code == TO_DO:
-        raise Trouble(f"{preparation['change']}: applied, but had no effect")
+        raise InstallFailed(f"{preparation['change']}: applied, but had no effect")
 
 
 def undo_all() -> list[str]:
-    """Undo all preparations, newest first, and return their names. A failing step keeps its script and raises Trouble."""
+    """Undo all preparations, newest first, and return their names. A failing step keeps its script and raises InstallFailed."""
     undone = []
     scripts = sorted(places.undo().glob("*"), key=lambda path: path.stat().st_mtime_ns, reverse=True)
     for script in scripts:
-        done = run(["sh", "-e", "-c", _PRELUDE + places.read(script)], timeout_s=120, privileged=True)
+        done = run(["sh", "-e", "-c", _PRELUDE + read(script)], timeout_s=120, privileged=True)
         if done.code:
-            raise Trouble(f"undoing {script.name}: {done.last_line}; what was to be run is in {script}")
+            raise InstallFailed(f"undoing {script.name}: {done.last_line}; what was to be run is in {script}")
         script.unlink()
         undone.append(script.name)
     return undone

@@ -11,19 +11,19 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from meshd.fleet.device import places
-from meshd.install.shell import Trouble
+from meshd.install.bootstrap import InstallFailed
 
 _MAIN = 'import sys\nfrom meshd.cli import main\nif __name__ == "__main__":\n    sys.exit(main())\n'
 
 
 def install(place: Path, wheels: Iterable[Path]) -> None:
-    """Unpack wheels into the environment at ``place``, and write its `meshd` command. Raises Trouble, OSError."""
+    """Unpack wheels into the environment at ``place``, and write its `meshd` command. Raises InstallFailed, OSError."""
     site = Path(sysconfig.get_path("purelib", "venv", {"base": str(place)}))
     for wheel in wheels:
         try:
             _unpack(wheel, site)
         except (zipfile.BadZipFile, zlib.error) as error:
-            raise Trouble(f"{wheel.name} is damaged ({error}); delete it from the fleet's wheels") from None
+            raise InstallFailed(f"{wheel.name} is damaged ({error}); delete it from the fleet's wheels") from None
     python = shlex.quote(str(place / "bin/python"))
     # A shebang cannot be quoted or long. The second form is a command to sh and a string to Python.
     head = python if python[0] == "/" and len(python) < 125 else f'/bin/sh\n"""exec" {python} "$0" "$@"\n"""'

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.autostart import keepalive
-from meshd.autostart.service import Service, folder_of, must, stop, wait_until
 from meshd.config import HTTP_PORT, MESH_PORT
-from meshd.errors import LocalError
 from meshd.install import shell
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.services import keepalive
+from meshd.install.services.service import PATIENCE_S, Service, folder_of, stop, wait_until
 
 _NAME: Final = "meshd"
 _ELEVATE: Final = 'open the terminal with "Run as administrator"'
@@ -58,7 +58,7 @@ class ScheduledTask(Service):
 
     def check_rights(self) -> None:
         if not self.per_user and not system.is_admin():
-            raise LocalError(f"a task that starts at boot needs rights: {_ELEVATE}, or use --user to start at login")
+            raise InstallFailed(f"a task that starts at boot needs rights: {_ELEVATE}, or use --user to start at login")
 
     def make_state_folder(self) -> None:
         self.state.mkdir(parents=True, exist_ok=True)  # from an elevated terminal, 0o700 admits administrators only
@@ -67,17 +67,17 @@ class ScheduledTask(Service):
         draft = self.file.with_name("task.new.xml")
         draft.write_text(self._definition(), encoding="utf-16")
         try:
-            must("schtasks", "/Create", "/TN", _NAME, "/XML", draft, "/F", cure=_ELEVATE)
+            shell.must(["schtasks", "/Create", "/TN", _NAME, "/XML", draft, "/F"], timeout_s=PATIENCE_S, cure=_ELEVATE)
             system.replace(draft, self.file)
         finally:
             draft.unlink(missing_ok=True)
         self._stop()
-        must("schtasks", "/Run", "/TN", _NAME, cure="see the task in Task Scheduler")
+        shell.must(["schtasks", "/Run", "/TN", _NAME], timeout_s=PATIENCE_S, cure="see the task in Task Scheduler")
         wait_until(self.pid, f"the service does not run: see `{self.log}` and the task in Task Scheduler")
 
     def uninstall(self) -> None:
         if shell.run(["schtasks", "/Query", "/TN", _NAME]).code == 0:
-            must("schtasks", "/Delete", "/TN", _NAME, "/F", cure=_ELEVATE)
+            shell.must(["schtasks", "/Delete", "/TN", _NAME, "/F"], timeout_s=PATIENCE_S, cure=_ELEVATE)
         self._stop()
         self.file.unlink()
 

@@ -5,33 +5,34 @@ from __future__ import annotations
 import getpass
 import os
 import platform
+import sys
 from pathlib import Path
+from typing import Final
 
-from meshd.autostart.launchd import LaunchdJob
-from meshd.autostart.script import CronJob, TermuxBoot
-from meshd.autostart.service import Service
-from meshd.autostart.systemd import SystemdUnit
-from meshd.autostart.task_scheduler import ScheduledTask
 from meshd.config import default_state_dir
-from meshd.fleet.device.places import is_termux
+from meshd.install.bootstrap import is_termux
+from meshd.install.services import systemd
+from meshd.install.services.launchd import LaunchdJob
+from meshd.install.services.script import CronJob, TermuxBoot
+from meshd.install.services.service import Service, ServicePaths, folder_of
+from meshd.install.services.task_scheduler import ScheduledTask
 
-
-def has_systemd() -> bool:
-    """Return whether systemd is the init system."""
-    return Path("/run/systemd/system").is_dir()
+AUTHOR: Final = "meshd service install"
 
 
 def choose(*, per_user: bool, state: Path | None) -> Service:
     """Return this device's service, installed or not."""
     owner = getpass.getuser() if per_user else os.environ.get("SUDO_USER") or getpass.getuser()
     folder = (state or _state_of(owner)).absolute()
+    engines = Path(sys.prefix) if sys.prefix != sys.base_prefix else None
+    paths = ServicePaths(Path(sys.executable).with_name("meshd"), folder_of(folder), AUTHOR, engines)
     if platform.system() == "Windows":
-        return ScheduledTask(folder, owner, per_user)
+        return ScheduledTask(folder, owner, per_user, paths)
     if platform.system() == "Darwin":
-        return LaunchdJob(folder, owner, per_user)
-    if is_termux():
-        return TermuxBoot(folder, owner, per_user=True)
-    return SystemdUnit(folder, owner, per_user) if has_systemd() else CronJob(folder, owner, per_user=True)
+        return LaunchdJob(folder, owner, per_user, paths)
+    if is_termux() or not systemd.has_systemd():
+        return (TermuxBoot if is_termux() else CronJob)(folder, owner, True, paths)
+    return systemd.SystemdUnit(folder, owner, per_user, paths)
 
 
 def _state_of(owner: str) -> Path:

@@ -38,13 +38,15 @@ Environment=XDG_CACHE_HOME=/var/cache/meshd
 """
 
 
-def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equip") -> str:
+def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equip", engines: Path | None = None) -> str:
     """Return the systemd unit: a system unit running as ``user``, or a user unit if None.
 
-    The daemon notifies readiness and feeds the watchdog, so systemd restarts it after a hang or a crash.
+    The daemon notifies readiness and feeds the watchdog, so systemd restarts it after a hang or a crash. A system unit may write
+    only to its state folder, and to ``engines``.
     """
     who = f"User={user}\n" if user else ""
-    walls = f"{_WALLS}ReadWritePaths={_unit_word(str(state))}\n" if user else ""
+    writable = [str(state), *([f"-{engines}"] if engines else [])]  # with a dash, it may be absent
+    walls = _WALLS + "".join(f"ReadWritePaths={_unit_word(path)}\n" for path in writable) if user else ""
     return f"""\
 # Written by {author}; overwritten by its next run.
 [Unit]
@@ -78,7 +80,15 @@ WantedBy={"multi-user.target" if user else "default.target"}
 """
 
 
-def run_script(home: Path, meshd: Path, state: Path, *, look_s: float = 60, watchdog_s: float = WATCHDOG_S) -> str:
+def run_script(
+    home: Path,
+    meshd: Path,
+    state: Path,
+    *,
+    author: str = "mass-equip",
+    look_s: float = 60,
+    watchdog_s: float = WATCHDOG_S,
+) -> str:
     """Return `run`, the single-instance supervisor script that keeps meshd running until SIGTERM.
 
     Every ``look_s`` it rotates an oversized log, which would otherwise fill the disk. A daemon that hangs for
@@ -86,7 +96,7 @@ def run_script(home: Path, meshd: Path, state: Path, *, look_s: float = 60, watc
     """
     return f"""\
 #!/bin/sh
-# Written by mass-equip; overwritten by its next run. Keeps meshd running where there is no systemd.
+# Written by {author}; overwritten by its next run. Keeps meshd running where there is no systemd.
 home={shlex.quote(str(home))}
 before=$(cat "$home/run.pid" 2>/dev/null)
 if [ -n "$before" ] && [ "$before" != $$ ] && grep -q "$home/run" "/proc/$before/cmdline" 2>/dev/null; then exit 0; fi
@@ -106,7 +116,7 @@ shortens=$!
 while [ -z "$stopping" ]; do
     {shlex.quote(str(meshd))} start --state-dir {shlex.quote(str(state))} >> "$home/log" 2>&1 < /dev/null &
     child=$!
-    "$python" -P -m meshd.fleet.device.watchdog "$NOTIFY_SOCKET" "$child" {watchdog_s} >> "$home/log" 2>&1 &
+    "$python" -P -m meshd.install.services.watchdog "$NOTIFY_SOCKET" "$child" {watchdog_s} >> "$home/log" 2>&1 &
     watchdog=$!
     wait "$child"
     status=$?

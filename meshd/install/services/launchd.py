@@ -7,10 +7,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from meshd.autostart import keepalive
-from meshd.autostart.service import Service, must, wait_until
-from meshd.fleet.device import boot_files
 from meshd.install import shell
+from meshd.install.services import boot_files, keepalive
+from meshd.install.services.service import PATIENCE_S, Service, wait_until
 
 _LABEL: Final = "meshd"
 _DAEMONS: Final = Path("/Library/LaunchDaemons")
@@ -34,8 +33,8 @@ class LaunchdJob(Service):
         if self.per_user:
             cure = "--user needs a login at the Mac's screen; over SSH, use sudo without --user"
         try:
-            must("launchctl", "enable", self._target, cure=cure)
-            must("launchctl", "bootstrap", self._domain, self.file, cure=cure)
+            shell.must(["launchctl", "enable", self._target], timeout_s=PATIENCE_S, cure=cure)
+            shell.must(["launchctl", "bootstrap", self._domain, self.file], timeout_s=PATIENCE_S, cure=cure)
         except BaseException:
             self.file.unlink()  # or launchd would load it at the next login
             raise

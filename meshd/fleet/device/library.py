@@ -1,0 +1,55 @@
+"""llama.cpp's archive on this device: unpacked and tried once, then copied into each environment that is built."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import IO, Any
+
+from meshd.fleet.device import places
+from meshd.inference.llama_engine import location
+from meshd.install import archives, shell
+from meshd.install.bootstrap import InstallFailed
+
+
+def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
+    """Answer whether the ``archive`` works here, and if it is not here yet, that its files are ``wanted``.
+
+    ``files`` is a tar of the archive's files by their hashes, meshd's ``wheel`` for the trial load, and the OpenMP runtime.
+    """
+    place = _place(request["archive"])
+    if place.exists() or not request["size"]:
+        return {"wanted": not place.exists()}
+    part = place.with_name("part")
+    places.receive(files, part / "archives")
+    folder = part / location.unpacked_folder().name
+    try:
+        for file in request["archive"]["files"]:
+            archives.unpack(part / "archives" / file["sha256"], folder)
+        wheel, openmp = (part / "archives" / name for name in (request["wheel"], archives.OPENMP))
+        if openmp.exists() and not archives.loads(archives.OPENMP):
+            shutil.copy(openmp, folder)
+        done = shell.run([sys.executable, *archives.TRIAL, folder], timeout_s=180, env={"PYTHONPATH": str(wheel)})
+        if not archives.gpus_found(done, folder) and request["archive"]["gpu"]:
+            raise InstallFailed("it finds no GPU")
+        for path in (wheel, openmp):
+            path.unlink(missing_ok=True)
+        (folder / archives.ORIGIN).write_text(json.dumps(request["archive"]), encoding="utf-8")
+        for other in set(place.parent.iterdir()) - {part}:
+            shutil.rmtree(other)
+        part.rename(place)
+    finally:
+        shutil.rmtree(part, ignore_errors=True)
+    return {"wanted": False}
+
+
+def copy_into(site: Path, archive: dict[str, Any]) -> None:
+    """Give an environment's ``site-packages`` the archive that was received."""
+    shutil.rmtree(site / location.FOLDER, ignore_errors=True)
+    shutil.copytree(_place(archive), site / location.FOLDER, symlinks=True)
+
+
+def _place(archive: dict[str, Any]) -> Path:
+    return places.home() / "llama" / str(archive["files"][0]["sha256"])

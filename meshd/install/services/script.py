@@ -1,0 +1,122 @@
+"""Linux without systemd, and Android: a supervisor script that cron or Termux:Boot starts."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+from meshd import system
+from meshd.identity.state_folder import write_whole
+from meshd.install import shell
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.services import boot_files
+from meshd.install.services.service import FileService, stop
+
+
+class BareScript(FileService):
+    """The script alone, which nothing starts at boot. It forwards SIGTERM to the daemon and exits after it. Always per user."""
+
+    manager = "none"
+
+    @property
+    def kind(self) -> str:
+        return self.manager
+
+    @property
+    def file(self) -> Path:
+        return self.paths.folder / "run"
+
+    def is_current(self) -> bool:
+        return all(shell.read(path) == text for path, text in self._files().items())
+
+    def register(self) -> None:
+        for path, text in self._files().items():
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_whole(path, text.encode())
+            path.chmod(0o700)
+
+    def start(self) -> None:
+        self.stop()
+        detach = ["sh", "-c", '"$0" </dev/null >/dev/null 2>&1 &', str(self.file)]
+        subprocess.run(detach, check=True, **system.DETACHED)  # noqa: S603  # our own script
+
+    def stop(self) -> None:
+        stop(self.pid)
+
+    def uninstall(self) -> None:
+        self.stop()
+        for path in self._files():
+            path.unlink(missing_ok=True)
+
+    def pid(self) -> int | None:
+        pid = shell.read(self.file.with_name("run.pid")).strip()
+        return int(pid) if pid.isdigit() and str(self.file) in shell.read(Path(f"/proc/{pid}/cmdline")) else None
+
+    def warning(self) -> str:
+        return f"neither systemd nor cron: nothing starts it at boot; install cron, or start {self.file} yourself"
+
+    def _files(self) -> dict[Path, str]:
+        paths = self.paths
+        return {self.file: boot_files.run_script(paths.folder, paths.program, self.state, author=paths.author)}
+
+
+class CronJob(BareScript):
+    """An ``@reboot`` line in the user's crontab."""
+
+    manager = "cron"
+
+    def is_current(self) -> bool:
+        return super().is_current() and boot_files.cron_table(table := _crontab(), self.file.parent) == table
+
+    def register(self) -> None:
+        if shutil.which("crontab") is None:
+            raise InstallFailed("neither systemd nor cron: nothing here starts a program at boot; install cron")
+        _set_crontab(boot_files.cron_table(_crontab(), self.file.parent))
+        super().register()
+
+    def uninstall(self) -> None:
+        remove_cron_line()
+        super().uninstall()
+
+    def warning(self) -> str:
+        crontab = shutil.which("crontab")
+        if crontab is None or Path(crontab).resolve().name != "busybox":
+            return ""
+        cure = f"install cronie, or have this device's init start {self.file} at boot"
+        return f"most builds of BusyBox's cron ignore @reboot: {cure}"
+
+
+class TermuxBoot(BareScript):
+    """A file in the folder of the Termux:Boot app."""
+
+    manager = "termux"
+
+    def uninstall(self) -> None:
+        super().uninstall()
+        shell.run(["termux-wake-unlock"])  # the script took the wake lock
+
+    def warning(self) -> str:
+        if Path("/data/data/com.termux.boot").exists():
+            return ""
+        return (
+            "to start at boot, install the Termux:Boot app, open it once, and turn off battery optimisation for Termux"
+        )
+
+    def _files(self) -> dict[Path, str]:
+        return {**super()._files(), Path.home() / ".termux/boot/meshd": boot_files.termux_script(self.file.parent)}
+
+
+def remove_cron_line() -> None:
+    """Take meshd's line out of the user's crontab, if it is there."""
+    if (before := _crontab()) != (after := boot_files.without_cron_line(before)):
+        _set_crontab(after)
+
+
+def _crontab() -> str:
+    table = shell.run(["crontab", "-l"])
+    return table.text if table.code == 0 else ""  # crontab -l fails if there is no crontab yet
+
+
+def _set_crontab(table: str) -> None:
+    shell.must(["crontab", "-"], "the crontab cannot be changed", text=table)

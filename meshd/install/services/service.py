@@ -1,0 +1,150 @@
+"""What every boot service offers. Failures raise InstallFailed."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar, Final
+
+from meshd import system
+from meshd.install import shell
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.services import boot_files
+
+PATIENCE_S: Final = boot_files.STOP_S + 15
+
+
+@dataclass(frozen=True, slots=True)
+class ServicePaths:
+    """Where an installation has the ``program`` meshd, and the ``folder`` for a supervisor's script and log.
+
+    ``author`` is the command that writes the service. ``engines`` is where the node may install one, if anywhere.
+    """
+
+    program: Path
+    folder: Path
+    author: str
+    engines: Path | None = None
+
+
+@dataclass(frozen=True)
+class Service(ABC):
+    """The service of the node in ``state``, which runs as ``owner``. A ``per_user`` one needs no administrator."""
+
+    manager: ClassVar[str]
+    state: Path
+    owner: str
+    per_user: bool
+    paths: ServicePaths
+
+    @property
+    def kind(self) -> str:
+        return f"{self.manager} --user" if self.per_user else self.manager
+
+    @property
+    @abstractmethod
+    def file(self) -> Path:
+        """The service's definition. It exists while the service is installed."""
+
+    @property
+    def log(self) -> str:
+        """The command that follows the daemon's log."""
+        return f"tail -f {shlex.quote(str(self.paths.folder / 'log'))}"
+
+    def check_rights(self) -> None:
+        if not self.per_user and not system.is_admin():
+            raise InstallFailed(
+                f"a system service needs root: `sudo {sys.executable} -m meshd service …`, or --user for a service of your own"
+            )
+
+    def make_state_folder(self) -> None:
+        self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if system.is_admin() and self.owner != "root":
+            shutil.chown(self.state, self.owner)
+
+    @abstractmethod
+    def install(self) -> None:
+        """Register the service, and start or restart it."""
+
+    @abstractmethod
+    def uninstall(self) -> None:
+        """Stop the node and remove what `install` wrote."""
+
+    @abstractmethod
+    def pid(self) -> int | None:
+        """The service's main process; None if it does not run."""
+
+    @abstractmethod
+    def warning(self) -> str:
+        """What the user must still do for the node to join its room after a reboot; "" for nothing."""
+
+
+class FileService(Service):
+    """A service on Linux or Android. It is a few files, which can be compared and written while the node runs."""
+
+    def install(self) -> None:
+        if not self.paths.program.exists():
+            raise InstallFailed(
+                f"no {self.paths.program}: install meshd with pip into the environment of {sys.executable}"
+            )
+        self.register()
+        self.start()
+
+    @abstractmethod
+    def is_current(self) -> bool:
+        """Whether `register` would change nothing."""
+
+    @abstractmethod
+    def register(self) -> None:
+        """Write and enable the service, without starting it."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start or restart the node, the same way as at boot."""
+
+    @abstractmethod
+    def stop(self) -> None:
+        """Stop the node if this service runs it, and wait for its end."""
+
+
+def folder_of(state: Path) -> Path:
+    """The folder of a supervisor's log and pid."""
+    return state / "service"
+
+
+def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:
+    """Wait for a process to start or end."""
+    give_up = time.monotonic() + patience_s
+    while not condition():
+        if time.monotonic() >= give_up:
+            return False
+        time.sleep(0.1)
+    return True
+
+
+def wait_until(condition: Callable[[], object], failure: str) -> None:
+    """`came_true`, or raise ``failure``."""
+    if not came_true(condition):
+        raise InstallFailed(failure)
+
+
+def stop(find: Callable[[], int | None]) -> None:
+    """Shut down the process that ``find`` returns, kill it if it does not drain in time, and wait for its end."""
+    for end, flag, patience_s in ((system.ask_to_stop, "-15", PATIENCE_S), (system.kill, "-9", 10)):
+        if (pid := find()) is None:
+            return
+        try:
+            end(pid)
+            if not came_true(lambda: find() is None, 1.0):
+                system.resume(pid)  # a frozen process handles no signal
+        except PermissionError:
+            shell.must(["kill", flag, str(pid)], f"process {pid} cannot be stopped", privileged=True)
+        came_true(lambda: find() is None, patience_s)
+    if (pid := find()) is not None:
+        raise InstallFailed(f"process {pid} does not end; look at it with: ps -fp {pid}")
