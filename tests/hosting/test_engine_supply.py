@@ -1,0 +1,67 @@
+"""What a running node takes from a neighbour that sends whatever it likes."""
+
+import hashlib
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshd.config import Config
+from meshd.errors import BadFrame
+from meshd.hosting.engine_supply import ArchiveWanted, EngineSupply, forbidden
+from meshd.inference.llama_engine import location
+from meshd.install import llama
+from meshd.links.interface import Message
+from meshd.vocabulary import NodeStatus
+
+PINNED = hashlib.sha256(b"the archive").hexdigest()
+
+
+class Neighbour:
+    """Its link and its stream. After its pieces it ends the stream, unless it freezes."""
+
+    state = NodeStatus.ALIVE
+
+    def __init__(self, *pieces, freezes=False):
+        self.node_id, self.pieces, self.freezes = self, list(pieces), freezes
+
+    async def open(self, _message, bulk):
+        return self
+
+    async def receive(self):
+        if self.freezes and not self.pieces:
+            await trio.sleep_forever()
+        return Message("engine.piece", {}, self.pieces.pop(0)) if self.pieces else None
+
+    def cancel(self):
+        pass
+
+
+def supply(*peers):
+    async def get(peer):
+        return peer
+
+    roster = SimpleNamespace(directory=SimpleNamespace(peers=peers, label=lambda _: "n"))
+    log, config = SimpleNamespace(emit=lambda *_, **__: None), Config(llama_archive=f"a#sha256={PINNED}")
+    return EngineSupply(roster, log, SimpleNamespace(get=get), config=config, models=list)
+
+
+def test_only_bytes_with_the_pinned_hash_are_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(location, "engines_folder", lambda: tmp_path)
+    monkeypatch.setattr("meshd.hosting.engine_supply.PIECE_S", 0.2)
+    bad = Neighbour(b"its own code"), Neighbour(b"the "), Neighbour(b"the ", freezes=True), Neighbour(b"", b"")
+    trio.run(supply(*bad).fetch_archive)
+    assert not any(llama.downloads().folder.iterdir())
+    trio.run(supply(Neighbour(b"the archive", b"!"), Neighbour(b"the ", b"archive")).fetch_archive)
+    assert llama.downloads().find(PINNED).read_bytes() == b"the archive"
+
+
+def test_a_neighbour_can_name_nothing_but_a_hash():
+    with pytest.raises(BadFrame):
+        trio.run(supply().serve, "n", ArchiveWanted("../../mesh.key").message(), None)
+
+
+def test_an_offline_node_installs_only_if_it_is_told_to(monkeypatch):
+    monkeypatch.setattr("meshd.install.engines.why_not_by_itself", lambda: "")
+    settings = Config(), Config(offline=True), Config(offline=True, install_engine=True), Config(install_engine=False)
+    assert [bool(forbidden(each)) for each in settings] == [False, True, False, True]

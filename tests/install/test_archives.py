@@ -1,0 +1,263 @@
+"""Which archive of llama.cpp a device takes, what it refuses, and what it does instead. The trial load is faked here."""
+
+import hashlib
+import os
+import socket
+import subprocess
+import sys
+import tarfile
+import zipfile
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.inference import engines as table
+from meshd.inference.llama_engine import location
+from meshd.install import archives, bootstrap, downloads, engines, llama, offer, source_build
+from meshd.install.archives import OPENMP, Archive, Download, Platform
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.downloads import Downloads
+from meshd.install.engines import Added, LlamaSources, install_engine
+from tests.install.mirror import CLOSED, mirror, write_archive
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the archives are those of POSIX")
+
+
+@pytest.mark.parametrize(
+    ("machine", "kinds"),
+    [
+        (Platform("Linux", "x86_64"), ["ubuntu-x64"]),
+        (Platform("Linux", "x86_64", ("cuda", "vulkan")), ["ubuntu-cuda-12.8-x64", "ubuntu-vulkan-x64", "ubuntu-x64"]),
+        (Platform("Linux", "aarch64", ("cuda",)), ["ubuntu-arm64"]),
+        (Platform("Darwin", "aarch64"), ["macos-arm64"]),
+        (Platform("Windows", "x86_64", ("vulkan",)), ["win-vulkan-x64", "win-cpu-x64"]),
+        (Platform("Linux", "armv7l"), []),
+        (Platform("Linux with musl", "x86_64"), []),
+    ],
+)
+def test_archives_for_a_gpu_come_first_and_only_with_its_driver(machine, kinds):
+    names = [each.name.removesuffix(".zip").removesuffix(".tar.gz") for each in archives.suitable(machine)]
+    assert names == [f"llama-{location.RELEASE}-bin-{kind}" for kind in kinds]
+
+
+def test_only_libraries_are_unpacked_and_nothing_outside_the_folder(tmp_path):
+    members = {
+        "llama-b1/libllama.so.1": b"library",
+        "llama-b1/libllama.so": "libllama.so.1",
+        "llama-b1/llama-server": b"tool",
+        "llama-b1/libllama-common.so": b"of tools",
+        "../../libggml.so": b"flat",
+        "llama-b1/libout.so": "../..",
+    }
+    write_archive(tmp_path / "a", members)
+    with zipfile.ZipFile(tmp_path / "b", "w") as zipped:
+        zipped.writestr("llama.dll", "windows")
+        zipped.writestr("llama-cli.exe", "tool")
+    for name in "ab":
+        archives.unpack(tmp_path / name, tmp_path / "x/y")
+    found = {path.name: path.read_bytes() for path in (tmp_path / "x/y").iterdir()}
+    assert found == {
+        "libllama.so.1": b"library",
+        "libllama.so": b"library",
+        "libggml.so": b"flat",
+        "llama.dll": b"windows",
+    }
+    assert sorted(os.listdir(tmp_path)) == ["a", "b", "x"]  # noqa: PTH208
+    (tmp_path / "a").write_text("<html>")
+    with pytest.raises(InstallFailed, match="no tar or zip"):
+        archives.unpack(tmp_path / "a", tmp_path / "x")
+
+
+def test_a_download_is_kept_only_with_its_hash_and_its_size(tmp_path, monkeypatch):
+    (tmp_path / "file").write_bytes(b"content")
+    kept, sha256 = Downloads(tmp_path / "kept"), hashlib.sha256(b"content").hexdigest()
+    with mirror(tmp_path) as url:
+        for place, wanted, cause in ((f"{url}/file", "0" * 64, "SHA-256"), (f"{url}/absent", sha256, "HTTP 404")):
+            with pytest.raises(InstallFailed, match=cause):
+                kept.fetch(place, wanted)
+        assert not any(kept.folder.iterdir())
+        kept.fetch(f"{url}/file", sha256).write_bytes(b"cOntent")
+    assert kept.fetch(str(tmp_path / "file"), sha256).read_bytes() == b"content"
+    monkeypatch.setattr(downloads, "MAX_BYTES", 3)
+    with pytest.raises(InstallFailed, match="larger"):
+        kept.fetch(str(tmp_path / "file"), "0" * 64)
+
+
+def test_a_silent_server_is_given_up_and_not_asked_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(downloads, "CONNECT_S", 0.05)
+    kept = Downloads(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        for cause in ("does not answer .nothing in", "did not answer"):
+            with pytest.raises(InstallFailed, match=cause):
+                kept.fetch(f"http://127.0.0.1:{silent.getsockname()[1]}/file", "0" * 64)
+
+
+class Device:
+    """A library is a text that says what its trial load does."""
+
+    def __init__(self, folder, monkeypatch):
+        self.folder, self.compiler, self.torch = folder, True, True
+        monkeypatch.delenv("CMAKE_ARGS", raising=False)
+        monkeypatch.delenv("LLAMA_CPP_LIB_PATH", raising=False)
+        monkeypatch.setattr(location, "engines_folder", lambda: folder / "engines")
+        monkeypatch.setattr(location, "compiled_folder", lambda: None)
+        monkeypatch.setattr(archives, "this_platform", lambda: Platform("Linux", "x86_64", ("vulkan",)))
+        monkeypatch.setattr(engines, "ensure_pip", lambda _: None)
+        monkeypatch.setattr(engines, "_torch", lambda **_: self._add(self.torch, "no wheel", "torch"))
+        monkeypatch.setattr(engines, "_compiled_llama", lambda: self._add(self.compiler, "no compiler", "gguf"))
+        monkeypatch.setattr(llama, "has_bindings", lambda: True)
+        monkeypatch.setattr(llama, "try_library", self._try)
+        monkeypatch.setattr(llama, "openmp_runtime", lambda _: b"borrowed")
+        self._monkeypatch = monkeypatch
+
+    def publish(self, gpu, cpu):
+        def archive(name, text, driver=""):
+            return Archive((Download(name, write_archive(self.folder / name, {"a/libllama.so": text})),), driver)
+
+        pinned = archive("gpu", gpu, "vulkan"), archive("cpu", cpu)
+        self._monkeypatch.setattr(archives, "ARCHIVES", {("Linux", "x86_64"): pinned})
+        return LlamaSources(str(self.folder))
+
+    def _add(self, works, reason, engine):
+        if not works:
+            raise InstallFailed(reason)
+        return Added(engine, "otherwise")
+
+    def _try(self, folder, bindings):
+        text = (folder / "libllama.so").read_text()
+        if text == "crashes" or (text == OPENMP and not (folder / OPENMP).exists()):
+            raise InstallFailed(text)
+        return int(text == "finds a GPU")
+
+
+@pytest.fixture
+def device(tmp_path, monkeypatch):
+    return Device(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "taken", "said"),
+    [(b"finds a GPU", "gpu", ""), (b"works", "cpu", "gpu: it finds no GPU"), (b"crashes", "cpu", "gpu: crashes")],
+)
+def test_the_trial_load_decides_and_only_the_archive_in_use_is_kept(device, gpu, taken, said, capsys):
+    sources = device.publish(gpu, b"works")
+    assert install_engine(None, sources) == Added("gguf", f"from {taken}")
+    assert said in capsys.readouterr().err
+    assert [path.name for path in llama.downloads().folder.iterdir()] == [llama.unpacked().files[0].sha256]
+    assert install_engine(None, LlamaSources(CLOSED)) == Added("gguf", "")
+
+
+@pytest.mark.parametrize(
+    ("choice", "compiler", "torch", "engine"),
+    [
+        ("auto", True, True, "torch"),
+        ("auto", True, False, "gguf"),
+        (None, True, True, "gguf"),
+        (None, False, True, "torch"),
+        ("gguf", True, True, "gguf"),
+    ],
+)
+def test_without_an_archive_the_next_way_is_taken_and_the_reason_said(
+    device, choice, *, compiler, torch, engine, capsys
+):
+    device.compiler, device.torch = compiler, torch
+    assert install_engine(choice, LlamaSources(CLOSED)) == Added(engine, "otherwise")
+    assert "127.0.0.1:1 does not answer" in capsys.readouterr().err
+
+
+def test_a_library_that_fails_its_trial_is_not_installed(device):
+    device.compiler = False
+    with pytest.raises(InstallFailed, match=r"cpu: crashes; llama.cpp cannot be compiled: no compiler\Z"):
+        install_engine("gguf", device.publish(b"crashes", b"crashes"))
+    table.forget_installed()
+    assert (location.library_folder(), table.ENGINES["llama"].installed) == (None, False)
+    table.forget_installed()
+
+
+def test_a_damaged_library_is_unpacked_again_without_a_network(device):
+    install_engine("gguf", device.publish(b"finds a GPU", b"works"))
+    (location.library_folder() / "libllama.so").write_text("crashes")
+    assert install_engine("gguf", LlamaSources(CLOSED)) == Added("gguf", "from gpu")
+
+
+def test_an_owners_archive_replaces_the_pinned_one_and_gets_openmp(device):
+    install_engine("gguf", device.publish(b"finds a GPU", b"works"))
+    own = f"{device.folder / 'own'}#sha256={write_archive(device.folder / 'own', {'libllama.so': OPENMP.encode()})}"
+    assert [install_engine("gguf", LlamaSources(CLOSED, own)).how for _ in range(2)] == ["from own", ""]
+    assert (location.library_folder() / OPENMP).read_bytes() == b"borrowed"
+
+
+def test_options_for_cmake_ask_for_a_build(device, monkeypatch):
+    monkeypatch.setenv("CMAKE_ARGS", "-DGGML_HIP=ON")
+    assert install_engine("gguf", device.publish(b"finds a GPU", b"works")).how == "otherwise"
+
+
+def test_a_build_fits_the_memory_and_stays_out_of_tmp(tmp_path, monkeypatch):
+    monkeypatch.delenv("CMAKE_BUILD_PARALLEL_LEVEL", raising=False)
+    monkeypatch.setattr(source_build, "memory_mb", lambda: 1900)
+    _, settings = source_build.order(tmp_path, llama.REQUIREMENT, source_build.recipe())
+    assert (settings["CMAKE_BUILD_PARALLEL_LEVEL"], settings["TMPDIR"]) == ("1", str(tmp_path))
+    assert [source_build.jobs(4, ram_mb) for ram_mb in (500, 3000, 16_000, 0)] == [1, 2, 4, 4]
+
+
+def test_the_bindings_are_taken_out_of_the_source_without_its_long_paths(tmp_path, monkeypatch):
+    names = ("PKG-INFO", "llama_cpp/__init__.py", f"vendor/{'deep/' * 60}page.svelte")
+    sha256 = write_archive(tmp_path / "source.tar.gz", {f"top/{name}": b"" for name in names})
+    (tmp_path / "llama-cpp-python").mkdir()
+    (tmp_path / "llama-cpp-python/index.html").write_text('<a href="../source.tar.gz#sha256=0">')
+    monkeypatch.setattr(llama, "_SOURCE", Download("source.tar.gz", sha256))
+    monkeypatch.setattr(bootstrap, "output_of", lambda *_: "")
+    monkeypatch.setattr(tarfile.TarFile, "extractall", pytest.fail)
+    monkeypatch.delenv("PIP_NO_INDEX", raising=False)
+    with mirror(tmp_path) as url:
+        monkeypatch.setenv("PIP_INDEX_URL", url)
+        with zipfile.ZipFile(llama.bindings_wheel(tmp_path)) as wheel:
+            found = [name.rpartition("/")[2] for name in wheel.namelist()]
+    assert found == ["METADATA", "__init__.py", "WHEEL", "RECORD"]
+
+
+def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
+    (tmp_path / "cpuinfo").write_text("flags\t: fpu sse4_2 avx2 avx512f hypervisor\nvmx flags : sse_not\n")
+    features = offer.processor_features(tmp_path / "cpuinfo")
+    offered = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, tuple(features))
+    assert features == {"sse4_2", "avx2", "avx512f"}
+    assert offered.misfit("Linux", "x86_64", features | {"amx_tile"}) == ""
+    assert "avx512f" in offered.misfit("Linux", "x86_64", features - {"avx512f"})
+    assert "x86_64" in offered.misfit("Linux", "aarch64", features)
+
+
+@given(st.binary() | st.text().map(lambda text: f'{{"system":"","arch":"","version":"","wheel":"{text}"}}'.encode()))
+def test_a_damaged_offer_is_refused(data):
+    with pytest.raises(InstallFailed):
+        offer.read_untrusted(data)
+
+
+def test_the_bindings_load_on_android_from_this_devices_folder(tmp_path):
+    (tmp_path / "llama_cpp/lib").mkdir(parents=True)
+    (tmp_path / "llama_cpp/lib/libllama.so").touch()
+    (tmp_path / "llama_cpp/__init__.py").write_text(
+        "import os, sys; print(sys.platform, os.environ['LLAMA_CPP_LIB_PATH'])"
+    )
+    (tmp_path / "diskcache.py").touch()
+    code = "import sys, numpy, sysconfig; sysconfig.get_paths(); sys.platform = 'android'\n"
+    code += "import meshd.inference.llama_engine.bindings; print(sys.platform)"
+    variables = {**os.environ, "PYTHONPATH": str(tmp_path), "LLAMA_CPP_LIB_PATH": ""}
+    shown = subprocess.check_output([sys.executable, "-c", code], env=variables, text=True)
+    assert shown.split() == ["linux", str(tmp_path / "llama_cpp/lib"), "android"]
+
+
+@pytest.mark.parametrize(
+    ("engine", "during", "after"), [("none", True, True), ("gguf", True, False), (None, False, False)]
+)
+def test_a_node_adds_no_engine_beside_the_installer_or_against_its_flag(engine, during, after, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    (site := bootstrap.environment() / "lib/python3/site-packages").mkdir(parents=True)
+    monkeypatch.setattr(location, "engines_folder", lambda: site / location.FOLDER)
+    monkeypatch.setattr(sys, "prefix", str(bootstrap.environment()))
+    seen = set()
+    monkeypatch.setattr(bootstrap.subprocess, "call", lambda *_, **__: seen.add(bool(engines.why_not_by_itself())) or 0)
+    bootstrap._join_and_equip(tmp_path / "meshd", engine, "LINK", "")
+    assert (seen, bool(engines.why_not_by_itself())) == ({during}, after)
+    monkeypatch.setattr(sys, "prefix", sys.base_prefix)
+    assert "not in an environment" in engines.why_not_by_itself()
