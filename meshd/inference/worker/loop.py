@@ -54,6 +54,7 @@ from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.stage import Array, Item, PairingStage, Stage, ids_untrusted, residual_untrusted, row_bytes
+from meshd.inference.worker.suppression import suppressed_ids, without
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -130,6 +131,7 @@ class Loop:
             )
         )
         self._masks = Masks(stage.vocab_size, lambda: _token_table(Path(config.folder), stage.vocab_size))
+        self._suppressed = suppressed_ids(Path(config.folder), stage.vocab_size)
         self._window = BatchWindow()
         self._most_bytes = 0  # peak session memory since the last trim
         self._runs: dict[int, _Running] = {}
@@ -498,11 +500,11 @@ class Loop:
         """``output`` are the rows before position ``end``."""
         run = running.run
         if run.constraint is not None:
-            for position, row in enumerate(output, end - len(output) + 1):
+            for position, row in enumerate(without(output, self._suppressed), end - len(output) + 1):
                 running.choices.append(draw_guided(row, position, run, running.choices, self._masks))
         elif run.sampling is not None:
             history = (*run.history, *(choice.token for choice in running.choices))
-            running.choices += draw(output, end - len(output) + 1, run.sampling, history)
+            running.choices += draw(without(output, self._suppressed), end - len(output) + 1, run.sampling, history)
         else:
             running.emitted.append(output)
 
@@ -551,9 +553,9 @@ class Loop:
 
 
 def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
-    from meshd.inference.text.worker.tokenizer import TextModel  # noqa: PLC0415  # only an exit with a grammar needs it
+    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
 
-    return TextModel(folder).table(vocab_size)
+    return Encoder(folder).table(vocab_size)
 
 
 def _check_rows(n: int, most: int) -> None:

@@ -226,10 +226,9 @@ class ChatTemplate:
     # --- rendering ----------------------------------------------------------------------------------------------------
 
     def _render(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
-        dates = {"date_string": "%d %b %Y", "datetime": "%b %d %Y"} if self._of_gguf else {}
         return self._jinja.render(
             {
-                **{name: strftime_now(layout) for name, layout in dates.items()},
+                **(_llama_server_defaults() if self._of_gguf else {}),
                 **self._defaults,
                 **{name: value for name, value in variables.items() if value or name != "tools"},
                 **self._special,
@@ -248,6 +247,10 @@ class ChatTemplate:
         elif self._needs_reasoning and message["role"] == "assistant":
             message = {**message, REASONING: ""}
         return {**message, "content": [text]} if message["role"] in self._in_parts else message
+
+
+def _llama_server_defaults() -> Variables:
+    return {"enable_thinking": True, "date_string": strftime_now("%d %b %Y"), "datetime": strftime_now("%b %d %Y")}
 
 
 def _talk(letters: str) -> Sequence[Message]:
