@@ -24,7 +24,7 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import Opening, Ran, Run, Sampling
+from meshd.inference.engine import Constraint, Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
@@ -145,12 +145,12 @@ class Desk:
 
 
 class Bench:
-    def __init__(self, **config: Any) -> None:
+    def __init__(self, folder: str = "", **config: Any) -> None:
         self.now = 0.0
         self.stage = CountingStage()
         self.desk = Desk()
         self.vitals = Vitals(lambda: self.now)
-        settings = WorkerConfig("", WHOLE, **{"kv_budget_bytes": 100 * 1000, **config})
+        settings = WorkerConfig(folder, WHOLE, **{"kv_budget_bytes": 100 * 1000, **config})
         self.loop = Loop(cast(Any, self.stage), self.desk, settings, self.vitals, lambda: self.now)
 
     def ask(self, message: Message) -> int:
@@ -234,6 +234,15 @@ def test_tokens_are_drawn_at_the_models_end() -> None:
     bench.turns()
     assert bench.ran(plain).rows == floats((8, 3)), "nothing to draw: the residual, as a probe wants it"
     assert isinstance(bench.error(early), BadTensor)
+
+
+@pytest.mark.parametrize("constraint", [None, Constraint(bias=((7, 100.0),))])
+def test_a_suppressed_token_is_never_drawn(tmp_path, constraint) -> None:
+    (tmp_path / "generation_config.json").write_text('{"suppress_tokens": [7, 9999]}')
+    bench = Bench(str(tmp_path))
+    window = bench.run("a", 0, [6, 7], layers=WHOLE, emit=2, sampling=Sampling(logprobs=2), constraint=constraint)
+    bench.turns()
+    assert [choice.token for choice in bench.ran(window).choices] == [0, 8]
 
 
 def test_draws_of_a_chunked_window_see_each_other() -> None:
