@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshd.api.answer_size import most_answer_tokens
 from meshd.api.body import EntryModel, chat_prompt, is_continued, read_sampling, read_stops, room_for, with_room
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.node import ApiModel
@@ -44,7 +45,7 @@ class CompletionRequest:
     stream: bool
     include_usage: bool
     include_route: bool
-    cut_to: int | None  # what the context leaves of ``max_tokens``, if that is less
+    cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
     markup: bool  # see `Text.decode`
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     echo: bool = False
@@ -114,7 +115,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, ten
 
 def _prompts(value: object) -> list[object]:
     """A string, a list of ids, or a list of these."""
-    several = value if isinstance(value, list) and any(isinstance(item, str | list) for item in value) else [value]
+    several = value if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)) else [value]
     if len(several) > MAX_ANSWERS:
         raise CallerError(f"prompt may list at most {MAX_ANSWERS} prompts", param="prompt")
     return several
@@ -165,10 +166,12 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
     bias = read_bias(fields, owner.spec.vocab_size)
     min_tokens = fields.integer("min_tokens", 0, 0, wish.max_tokens or MAX_TOKENS)
     constrained = wish.grammar or bias or min_tokens
+    echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in wish.prompts]
+    held = most_answer_tokens(echoed, n, wish.logprobs, stream=fields.flag("stream"))
     generations = tuple(
         GenerationRequest(
             prompt=prompt,
-            max_tokens=with_room(wish.max_tokens, room_for(prompt, owner.spec, wish.param)),
+            max_tokens=with_room(wish.max_tokens, with_room(held, room_for(prompt, owner.spec, wish.param))),
             sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
             eos_ids=ends,
             sticky=node.sticky,
@@ -187,6 +190,6 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
         stream=fields.flag("stream"),
         include_usage=fields.object("stream_options").flag("include_usage"),
         include_route=fields.object("stream_options").flag("include_route"),
-        cut_to=least if least < (wish.max_tokens or 0) else None,
+        cut_to=least if least < (wish.max_tokens or 0) or least == held != wish.max_tokens else None,
         markup=bool(wish.grammar),
     )

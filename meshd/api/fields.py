@@ -84,7 +84,8 @@ def _check_shape(document: object) -> None:
     """Raise CallerError for a document that parsed but is too deep to serialise into a message, or too wide."""
     level, containers = [document], {list, dict}
     for _ in range(MAX_DEPTH):
-        level = [inner for outer in level if outer for inner in _items(outer) if type(inner) in containers]
+        nesting = (items for items in map(_items, filter(None, level)) if not containers.isdisjoint(map(type, items)))
+        level = [inner for items in nesting for inner in items if type(inner) in containers]
         if not level:
             return
     raise CallerError(_TOO_DEEP)
@@ -231,7 +232,7 @@ def token_ids(value: object, param: str, vocab_size: int) -> tuple[int, ...]:
     """Checked token ids."""
     if not isinstance(value, list):
         raise CallerError(f"{param} must be a list of token ids, not {shown(value)}", param=param)
-    if all(type(item) is int and 0 <= item < vocab_size for item in value):
+    if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < vocab_size:  # without a loop in Python
         return tuple(value)
     for index, item in enumerate(value):
         if isinstance(item, bool) or not isinstance(item, int):

@@ -7,6 +7,7 @@ A thread would not help: the parser holds the interpreter's lock.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -22,7 +23,8 @@ from meshd.vocabulary import MB
 ALL_PARSED_BYTES: Final = 256 * MB
 _SMALL_BYTES: Final = 8 * 1024  # read in under a millisecond, whatever they hold
 _PAUSE_S_PER_MB: Final = 0.1
-_LONGEST_PAUSE_S: Final = 0.05
+_USUAL_PAUSE_S: Final = 0.05
+_LONGEST_PAUSE_S: Final = 1.0
 
 
 class Intake:
@@ -31,6 +33,7 @@ class Intake:
     def __init__(self) -> None:
         self._parsed = Budget(ALL_PARSED_BYTES, "memory for requests")
         self._turn = trio.Lock()
+        self._released_at = -math.inf
         self._lines = WeakValueDictionary[str, trio.Lock]()  # only the first of each tenant waits for the turn
 
     @asynccontextmanager
@@ -40,8 +43,16 @@ class Intake:
         if size <= _SMALL_BYTES:
             yield
             return
-        line = self._lines.setdefault(request.tenant, trio.Lock())
-        async with line, self._turn:  # the next one's pause begins when this task yields again
-            await trio.sleep(min(size / MB * _PAUSE_S_PER_MB, _LONGEST_PAUSE_S))
-        with self._parsed.share(request.tenant, parsed_bytes(request.body)):
+        line, came = self._lines.setdefault(request.tenant, trio.Lock()), trio.current_time()
+        pause_s = min(size / MB * _PAUSE_S_PER_MB, _USUAL_PAUSE_S)
+        async with line, self._turn:
+            # This task resumes when the one before it yields again. On a slow device that is late, and tokens need longer too.
+            busy_s = trio.current_time() - self._released_at if self._released_at > came else 0.0
+            await trio.sleep(min(busy_s, _LONGEST_PAUSE_S))
+            try:
+                memory = parsed_bytes(request.body)
+                await trio.sleep(pause_s)
+            finally:
+                self._released_at = trio.current_time()
+        with self._parsed.share(request.tenant, memory):
             yield

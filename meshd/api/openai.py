@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from meshd.api.answer import (
@@ -25,7 +25,7 @@ from meshd.api.body import (
     EntryModel,
 )
 from meshd.api.completion_request import CompletionRequest
-from meshd.api.message import Response, Writer, json_response
+from meshd.api.message import Response, Writer, dump_json, json_response
 from meshd.api.node import ApiModel
 from meshd.api.notes import ignored_headers
 from meshd.api.sse import DONE, SSE_HEADERS, frame
@@ -93,7 +93,7 @@ async def answer_openai(
     cut = () if wanted.cut_to is None else (("X-Mesh-Max-Tokens", str(wanted.cut_to)),)
     notices = (*cut, *ignored_headers(wanted.ignored))
     head: dict[str, Any] = {}
-    choices = []
+    choices: list[bytes] = []  # encoded one by one: all at once would hold up the event loop
     prompt_tokens = answer_tokens = cached_tokens = 0
 
     async def send(choice: dict[str, Any]) -> None:
@@ -118,15 +118,16 @@ async def answer_openai(
                 await send_route(answer.report)
                 await choice.stream(send)
             else:
-                choices.append(await choice.whole())
+                choices.append(dump_json(await choice.whole()))
         await send_route(answer.report)
         answer_tokens += 0 if wanted.prompt_only else len(answer.choices)
         if index % wanted.n == 0:
             prompt_tokens += len(request.prompt)
             cached_tokens += answer.report.cached_tokens
-    document = {**head, "choices": choices, "usage": usage_json(prompt_tokens, answer_tokens, cached_tokens)}
+    document = {**head, "choices": [], "usage": usage_json(prompt_tokens, answer_tokens, cached_tokens)}
     if not wanted.stream:
-        return json_response(document, headers=(*answer_headers(answer.report, node.directory()), *notices))
+        response = json_response(document, headers=(*answer_headers(answer.report, node.directory()), *notices))
+        return replace(response, body=response.body.replace(b'"choices":[]', b'"choices":[%b]' % b",".join(choices)))
     if wanted.include_usage:
         await writer.send(frame(document))
     await writer.send(DONE)

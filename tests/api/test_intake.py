@@ -12,6 +12,7 @@ from meshd.api.intake import Intake
 from meshd.api.message import Request
 from meshd.errors import Busy, CallerError
 from tests.api.rig import Rig, client
+from tests.fakes.chain import FakeChain
 
 LISTS = "[" + "[]," * MAX_BRACKETS + "[]]"
 COSTLY = [
@@ -46,6 +47,16 @@ def test_every_dialect_refuses_too_many_values():
         for path in paths:
             answer = http.post(path, content=f'{{"prompt": "hi", "x": {LISTS}}}')
             assert (answer.status_code, "too many values" in answer.text) == (400, True), path
+
+
+def test_a_response_is_bounded_by_choices_tokens_and_logprobs_together():
+    rig = Rig(FakeChain((65,)))
+    many = {"prompt": [[65] * 50] * 8, "n": 128, "logprobs": 20}
+    with client(rig) as http:
+        echoed = http.post("/v1/completions", json={**many, "echo": True, "max_tokens": 0})
+        assert (echoed.status_code, "set stream" in echoed.text, rig.chain.requests) == (400, True, [])
+        endless = http.post("/v1/completions", json={**many, "max_tokens": -1})
+    assert (endless.headers["x-mesh-max-tokens"], len(endless.json()["choices"])) == ("24", 1024)
 
 
 def test_large_bodies_are_read_one_at_a_time_and_tenants_take_turns():
