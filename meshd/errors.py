@@ -47,9 +47,13 @@ class UnsupportedParameter(CallerError):
 
 
 class ContextLengthExceeded(CallerError):
-    """The prompt does not fit the model's context."""
+    """The prompt does not fit the context. Messages for clients end with ``cure``."""
 
     code = "context_length_exceeded"
+    cure: ClassVar[str] = (
+        "Send less. If memory makes the context shorter than the model's own,"
+        " add a device, or raise --capacity-mb or --kv-reserve"
+    )
 
 
 class GrammarFailed(CallerError):

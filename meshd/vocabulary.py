@@ -276,6 +276,7 @@ class Offer:
     private: bool = (
         False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
     )
+    kv_tokens: int = 0  # the longest session that its layers hold; 0: a released node, which does not say
 
     @property
     def assigned(self) -> LayerRange | None:

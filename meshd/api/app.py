@@ -22,7 +22,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from meshd.api import chain_api, sse, tensors, tokens, views
 from meshd.api.assets import assets
-from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.body import EntryModel, announced, not_ready, owner, read_keep_alive
 from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
 from meshd.api.connection import RequestPlan, ResponseStyle
@@ -432,7 +432,7 @@ class App:
         """Return the models that nodes offer, and that are loaded or that a request would load."""
         cards = {hive.digest: ModelCard(hive, self._created) for hive in self._hives() if hive.whole or hive.idle}
         for local in self._node.models():
-            if (spec := local.spec()) and (card := cards.get(spec.digest)):
+            if (spec := announced(local)) and (card := cards.get(spec.digest)):
                 facts, thinks = local.facts(), (text := local.text()) is not None and text.template.thinks
                 expires = time.time() + max(facts.expires_s, 0.0)
                 cards[spec.digest] = ModelCard(card.hive, card.created, spec, facts.quantisation, thinks, expires)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -50,8 +50,14 @@ class ParsedRequest:
 
 def owner(node: ApiModel) -> EntryModel | None:
     """This node's tokenizer and model, if it can own requests now."""
-    text, spec = node.text(), node.spec()
+    text, spec = node.text(), announced(node)
     return EntryModel(text, spec) if text is not None and spec is not None else None
+
+
+def announced(node: ApiModel) -> ModelSpec | None:
+    """The model, with the context that the room's memory holds."""
+    spec = node.spec()
+    return spec and replace(spec, context=node.chain.context_length(spec))
 
 
 def not_ready(node: ApiModel) -> NoOtherEntry:
@@ -103,7 +109,8 @@ def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
         raise CallerError(f"{param} is empty: there is nothing to continue", param=param)
     if len(prompt) >= spec.context:
         raise ContextLengthExceeded(
-            f"the prompt has {len(prompt)} tokens and {spec.name} a context of {spec.context}: nothing can follow it",
+            f"the prompt has {len(prompt)} tokens and {spec.name} a context of {spec.context}: nothing can follow it."
+            f" {ContextLengthExceeded.cure}",
             param=param,
         )
     return spec.context - len(prompt)

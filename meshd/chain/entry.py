@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import math
 import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -22,9 +23,11 @@ from typing import Any, Final
 
 import trio
 
+from meshd.chain.context import AnnouncedContext, best_route
 from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.places import Places
 from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided, unguided_exits
 from meshd.chain.relay import StateSource
 from meshd.chain.request import (
@@ -41,10 +44,10 @@ from meshd.chain.request import (
     Tokens,
 )
 from meshd.chain.session import PENDING_S, RETRY_S, Session
-from meshd.chain.steps import ASKED_TOKENS, Unfinished, pack_ids, tenant_key
+from meshd.chain.steps import ASKED_TOKENS, RESERVE_TOKENS, Unfinished, pack_ids, tenant_key
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
-from meshd.directory import Roster
+from meshd.directory import Directory, Roster
 from meshd.dtypes import chunk_rows_of
 from meshd.errors import (
     Busy,
@@ -181,7 +184,9 @@ class Entry:
     def __init__(self, parts: EntryParts) -> None:
         self._parts = parts
         self._driven: dict[SessionId, _Driven] = {}
-        self._answers = 0
+        self._places = Places(parts.max_sessions)
+        self.context = AnnouncedContext()
+        parts.roster.changed.subscribe(self._look)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
         self.states: StateSource | None = None
@@ -193,7 +198,15 @@ class Entry:
     @property
     def in_flight(self) -> int:
         """Number of running requests."""
-        return self._answers
+        return len(self._places)
+
+    def context_length(self, spec: ModelSpec) -> int:
+        """The most tokens that a prompt and its answer may have together."""
+        return self.context.tokens(self._parts.roster.directory, spec, trio.current_time())
+
+    def _look(self, directory: Directory) -> None:
+        if self._nursery is not None and (spec := self._parts.served.spec) is not None:
+            self.context.look(directory, spec, trio.current_time())
 
     @property
     def deaf(self) -> bool:
@@ -249,10 +262,8 @@ class Entry:
         if spec is None:
             raise NotReady("this node knows no model yet")
         request = self._checked(request, spec)
-        if self._answers >= self._parts.max_sessions:
-            raise Busy(f"{self._parts.max_sessions} requests run at this node; try another or later")
+        request = replace(request, rank=self._places.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
-        self._answers += 1
         self._nursery.start_soon(self._run_answer, answer)
         return answer
 
@@ -282,10 +293,12 @@ class Entry:
             raise CallerError("max_tokens must be at least 1", param="max_tokens")
         if not all(0 <= i < spec.vocab_size for i in (*request.prompt, *request.forced)):
             raise CallerError(f"token ids of {spec.name} are 0..{spec.vocab_size - 1}", param="tokens")
-        room = spec.context - len(request.prompt)
+        context = self.context_length(spec)
+        room = context - len(request.prompt)
         if room < 1 or len(request.forced) > room:
             raise ContextLengthExceeded(
-                f"{len(request.prompt)} prompt tokens do not fit the context of {spec.context}", param="prompt"
+                f"{len(request.prompt)} prompt tokens do not fit the context of {context}. {ContextLengthExceeded.cure}",
+                param="prompt",
             )
         return replace(request, max_tokens=min(request.max_tokens, room))
 
@@ -306,7 +319,7 @@ class Entry:
             log.exception("request %s", answer.session)
             answer.put(MeshdError(f"internal error ({type(error).__name__})"))
         finally:
-            self._answers -= 1
+            self._places.leave(answer.request.tenant)
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
@@ -452,9 +465,20 @@ class Entry:
             if request.sticky and core.unfinished and isinstance(failure, DeadlineExceeded | None):
                 self._unfinished.keep(_prompt_hash(request, spec), core.unfinished)
             parts.planner.finish(planned, core.route, tokens=tokens, seconds=now - began, failed=failed, now=now)
+        if isinstance(failure, Busy):
+            failure = self._too_little_memory(request, spec) or failure
         if failure is not None:
             raise failure
         return core, driven.finished or "length"
+
+    def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
+        """The error for a request that fits the announced context, but not the nodes that are there now."""
+        tokens = best_route(self._parts.roster.directory, spec)[0]
+        if len(request.prompt) + min(request.max_tokens, RESERVE_TOKENS) <= tokens:
+            return None
+        return StageUnavailable(
+            [spec.whole], why=f"the nodes that are left hold only {tokens} tokens; others may return"
+        )
 
     async def _drive(self, driven: _Driven) -> MeshdError | None:
         """The session's timer, until it is over."""

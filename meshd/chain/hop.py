@@ -274,7 +274,7 @@ class HopSession:
                 return self._ask_upstream(self._want, now)
         return [*self._settle_owed(now), *self._go(now)]
 
-    def failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
+    def failed(self, ticket: int, why: LossReason, detail: str, now: float, *, passing: bool = False) -> list[Effect]:
         """Report an engine failure: this hop is lost to the current attempt.
 
         ``ROWS`` blames the previous hop for invalid rows instead, unless they came from the entry.
@@ -296,7 +296,13 @@ class HopSession:
         self._want = None
         if why is LossReason.ROWS and sender is not None:
             return [Send(self.entry, Lost(self.session, attempt, *sender, why, detail), self.upstream)]
-        return [self._lost(attempt, why, detail)]
+        return [self._lost(attempt, why, detail, passing=passing)]
+
+    def preempted(self) -> list[Effect]:
+        """Tell the entry that this hop's state goes to an earlier session."""
+        if self.attempt < 0:  # it was only being prepared
+            return []
+        return [self._lost(self.attempt, LossReason.FULL, "an earlier request needs its place", passing=True)]
 
     def log_read(self, ticket: int, rows: bytes) -> list[Effect]:
         """Send rows of the boundary log as fills."""
@@ -501,8 +507,10 @@ class HopSession:
             source, origin = item.source, item.step.plan.origin
         return None if origin is None else (source, origin)
 
-    def _lost(self, attempt: int, why: LossReason, detail: str) -> Send:
-        return Send(self.entry, Lost(self.session, attempt, self._self, self.layers, why, detail), self.upstream)
+    def _lost(self, attempt: int, why: LossReason, detail: str, *, passing: bool = False) -> Send:
+        return Send(
+            self.entry, Lost(self.session, attempt, self._self, self.layers, why, detail, passing), self.upstream
+        )
 
     def _want_rows(
         self, key: tuple[int, int], source: NodeId, origin: LayerRange | None, upto: int, now: float

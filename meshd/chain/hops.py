@@ -10,6 +10,12 @@ Abandoned sessions are evicted on demand:
 1. A new request, which may be a retry, ends the sessions of dead entries, and the engine caches their prompts. Sessions
    whose transcript has a part of the answer stay for a resume.
 2. When slots or engine memory run out, the session that was silent longest goes first.
+
+Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), in the order of their ranks (`places.py`). A session that
+the engine refuses preempts the last of those after it, which loses its state here and is computed again later. If only earlier
+ones hold memory, it is sent to look for another replica, and then waits here. Nobody after it begins meanwhile. A session thus
+waits only for earlier ones, at every hop alike, so the first always goes on: there is no deadlock and no livelock. Slots are
+preempted in the same order. Sessions without a rank come from released nodes: they neither wait, preempt nor are preempted.
 """
 
 from __future__ import annotations
@@ -58,6 +64,7 @@ class HeldLayers(Struct, frozen=True):
     layers: LayerRange
     generation: int
     windows: bool = False  # rows computed together equal rows computed one by one
+    kv_tokens: int = 0  # `EngineInfo.kv_tokens`
 
 
 class LoggedRows(Struct, frozen=True):
@@ -92,10 +99,12 @@ Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
 class _SessionHops:
     """One session at this node: its hops by range, and its expiry time."""
 
-    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "transcript")
+    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "transcript")
 
-    def __init__(self, entry: NodeId, now: float) -> None:
+    def __init__(self, entry: NodeId, rank: int, now: float) -> None:
         self.entry = entry
+        self.rank = rank
+        self.queues = False
         self.hear(now)
         self.transcript = Transcript()
         self.hops: dict[LayerRange, HopSession] = {}
@@ -111,6 +120,10 @@ class _SessionHops:
     @property
     def computing(self) -> bool:
         return any(hop.computing for hop in self.hops.values())
+
+    @property
+    def has_rows(self) -> bool:
+        return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
 
 
 class HopTable:
@@ -130,44 +143,47 @@ class HopTable:
         self._max_sessions = max_sessions
         self._max_computing = max_computing
         self._tickets = itertools.count(1)
-        self._rooms: dict[SessionId, _SessionHops] = {}
+        self._sessions: dict[SessionId, _SessionHops] = {}
         self._ended: OrderedDict[SessionId, int] = OrderedDict()
+        self._waiting: dict[int, Compute] = {}  # runs that wait for memory, by ticket
+        self._trying: Compute | None = None  # the one of them that the engine has now
+        self._turns = 0  # how often one was tried
 
     def __len__(self) -> int:
-        return len(self._rooms)
+        return len(self._sessions)
 
     def __iter__(self) -> Iterator[HopSession]:
-        return (hop for room in self._rooms.values() for hop in room.hops.values())
+        return (hop for state in self._sessions.values() for hop in state.hops.values())
 
     def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
         """The hop, once a step has reached it."""
-        room = self._rooms.get(session)
-        return room.hops.get(layers) if room else None
+        state = self._sessions.get(session)
+        return state.hops.get(layers) if state else None
 
     def orphaned(self, session: SessionId) -> bool:
         """Whether the session is here and its entry was seen to die."""
-        return session in self._rooms and self._rooms[session].orphaned
+        return session in self._sessions and self._sessions[session].orphaned
 
     @property
     def running(self) -> int:
         """Number of sessions whose entry is alive."""
-        return sum(not room.orphaned for room in self._rooms.values())
+        return sum(not state.orphaned for state in self._sessions.values())
 
     def entry_of(self, session: SessionId) -> NodeId | None:
         """Return the session's entry, if known."""
-        room = self._rooms.get(session)
-        return room.entry if room else None
+        state = self._sessions.get(session)
+        return state.entry if state else None
 
     def upstream_of(self, session: SessionId) -> NodeId | None:
         """Where a reply for a session goes if its entry cannot be reached."""
-        room = self._rooms.get(session)
-        return next(iter(room.hops.values())).upstream if room and room.hops else None
+        state = self._sessions.get(session)
+        return next(iter(state.hops.values())).upstream if state and state.hops else None
 
     def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
         """Dispatch a message to its hop. Messages for an entry are ignored."""
-        room = self._rooms.get(message.session)
-        if room is not None:
-            room.hear(now)
+        state = self._sessions.get(message.session)
+        if state is not None:
+            state.hear(now)
         effects: list[Effect] = []
         match message:
             case Open():
@@ -175,27 +191,35 @@ class HopTable:
             case Step():
                 effects = self._step(message, source, now)
             case Fill():
-                hop = room.hops.get(message.layers) if room else None
+                hop = state.hops.get(message.layers) if state else None
                 effects = hop.fill(message, now) if hop else []
             case Need():
-                hop = room.hops.get(message.origin) if room and message.origin else None
+                hop = state.hops.get(message.origin) if state and message.origin else None
                 effects = hop.need(message, source) if hop else []
-            case Transcribe() if room is not None and source == room.entry:
-                room.transcript.extend(message.tokens)
+            case Transcribe() if state is not None and source == state.entry:
+                state.transcript.extend(message.tokens)
             case Ask():
-                effects = list(self._answer(message, room, source))
-            case End() if room is None or source == room.entry:
-                effects = self._end(message)
-        return effects
+                effects = list(self._answer(message, state, source))
+            case End() if state is None or source == state.entry:
+                effects = [*self._end(message), *self._try_next()]
+        return self._in_order(effects, now) if self._waiting else effects
 
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
-        room = self._rooms.get(job.session)
-        if room is not None and isinstance(outcome, Kept):
-            room.transcript.foreign = room.transcript.foreign or outcome.foreign
+        if not isinstance(job, Compute) or job is not self._trying:
+            return self._settle(job, outcome, now)
+        self._trying = None
+        del self._waiting[job.ticket]
+        effects = self._settle(job, outcome, now)
+        return effects if job.ticket in self._waiting else [*effects, *self._try_next()]
+
+    def _settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
+        state = self._sessions.get(job.session)
+        if state is not None and isinstance(outcome, Kept):
+            state.transcript.foreign = state.transcript.foreign or outcome.foreign
         if isinstance(job, Begin):
-            return [self._begun(job, outcome, room)] if room else []
-        hop = room.hops.get(job.layers) if room else None
+            return [self._begun(job, outcome, state)] if state else []
+        hop = state.hops.get(job.layers) if state else None
         if hop is None:
             return []
         if isinstance(job, TakeOver):
@@ -208,10 +232,8 @@ class HopTable:
                 effects = hop.log_read(job.ticket, outcome.rows)
             case Missing() if isinstance(job, Compute):
                 effects = hop.needs(job.ticket, outcome.have, now)
-            case RunFailed(why=LossReason.FULL) if isinstance(job, Compute) and (
-                going := self._longest_silent(now, beside=room)
-            ):
-                effects = [*self._forget(going), job]  # once more, with the memory of an abandoned session
+            case RunFailed(why=LossReason.FULL) if isinstance(job, Compute):
+                effects = self._no_memory(job, hop, outcome.detail, now)
             case RunFailed() if isinstance(job, Compute):
                 effects = hop.failed(job.ticket, outcome.why, outcome.detail, now)
             case Missing():
@@ -224,39 +246,43 @@ class HopTable:
         self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None = None
     ) -> list[Effect]:
         """``session`` cannot reach ``node`` from here."""
-        room = self._rooms.get(session)
-        if room is None:
+        state = self._sessions.get(session)
+        if state is None:
             return []
-        return [effect for hop in room.hops.values() for effect in hop.unreachable(node, why, attempt)]
+        return [effect for hop in state.hops.values() for effect in hop.unreachable(node, why, attempt)]
 
     def retire(self, session: SessionId, layers: LayerRange) -> None:
         """End a hop whose state goes to a resume. A step that is still on its way must not have it computed again."""
-        room = self._rooms.get(session)
-        if room is not None and (hop := room.hops.pop(layers, None)):
+        state = self._sessions.get(session)
+        if state is not None and (hop := state.hops.pop(layers, None)):
             self._ignore_until(session, hop.attempt)
+            self._stop_waiting(session)
 
     def entry_gone(self, entry: NodeId, now: float) -> None:
         """Handle a closed link to ``entry``: its sessions expire after 30 s of silence."""
-        for room in self._rooms.values():
-            if room.entry == entry:
-                room.forget_at = min(room.forget_at, now + ORPHAN_S)
-                room.orphaned = True
+        for state in self._sessions.values():
+            if state.entry == entry:
+                state.forget_at = min(state.forget_at, now + ORPHAN_S)
+                state.orphaned = True
 
     def tick(self, now: float) -> list[Effect]:
-        """Expire silent sessions and retry unanswered Needs."""
+        """Expire silent sessions, and retry unanswered Needs and the first run that waits for memory."""
         effects: list[Effect] = []
-        for session, room in list(self._rooms.items()):
-            if now >= room.forget_at:
+        for session, state in list(self._sessions.items()):
+            if now >= state.forget_at:
                 effects += self._forget([session])
                 continue
-            for hop in room.hops.values():
+            for hop in state.hops.values():
                 effects += hop.tick(now)
-        return effects
+        return [*effects, *self._try_next()]
 
     def deadline(self) -> float:
         """When `tick` next has something to do."""
         return min(
-            (min([room.forget_at, *(hop.deadline() for hop in room.hops.values())]) for room in self._rooms.values()),
+            (
+                min([state.forget_at, *(hop.deadline() for hop in state.hops.values())])
+                for state in self._sessions.values()
+            ),
             default=math.inf,
         )
 
@@ -270,23 +296,23 @@ class HopTable:
         nothing = Send(source, Opened(ask.session, ask.attempt, layers, 0))
         if self._misfit(ask.hop, ask.digest):
             return [nothing]
-        if ask.session not in self._rooms:
-            freed = self._make_way(now)
+        if ask.session not in self._sessions:
+            freed = self._make_way(ask.session, ask.rank, now)
             if self._crowded():
                 return [*freed, nothing]
-        room = self._rooms.setdefault(ask.session, _SessionHops(source, now))
-        if room.entry != source or layers in room.hops:
+        state = self._sessions.setdefault(ask.session, _SessionHops(source, ask.rank, now))
+        if state.entry != source or layers in state.hops:
             return freed
         wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids)
-        room.transcript.extend(wanted)
+        state.transcript.extend(wanted)
         opening = Opening(ask.session, layers, ask.tenant, ask.ids[: 4 * wanted.prompt_len], ask.reserve_tokens)
         return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted)]
 
-    def _begun(self, job: Begin, outcome: Outcome, room: _SessionHops) -> Send:
+    def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
         kept = outcome if isinstance(outcome, Kept) else Kept(0)
-        if job.layers not in room.hops:
-            room.begun[job.layers] = kept.have
-        return Send(room.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign))
+        if job.layers not in state.hops:
+            state.begun[job.layers] = kept.have
+        return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign))
 
     def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         if step.attempt <= self._ended.get(step.session, -1):
@@ -294,24 +320,28 @@ class HopTable:
         why, detail, freed = LossReason.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
         if not detail and (step.plan.origin.end if step.plan.origin else 0) != step.layers.start:
             detail = f"layers {step.layers} do not follow {step.plan.origin}"
-        room = self._rooms.get(step.session)
-        if room is None and not detail:
-            freed = self._make_way(now)
+        state = self._sessions.get(step.session)
+        if state is None and not detail:
+            freed = self._make_way(step.session, step.plan.rank, now)
             why, detail = LossReason.FULL, self._crowded()
+        passing = why is LossReason.FULL and bool(detail and step.plan.rank) and step.end > step.plan.prompt_len
+        if not detail:
+            why, detail = LossReason.FULL, self._too_long(step)
         if detail:
-            lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail)
+            lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing)
             return [*freed, Send(step.plan.entry, lost, source)]
-        if room is None:
-            room = self._rooms[step.session] = _SessionHops(step.plan.entry, now)
-        if room.entry != step.plan.entry:
+        if state is None:
+            state = self._sessions[step.session] = _SessionHops(step.plan.entry, step.plan.rank, now)
+        if state.entry != step.plan.entry:
             return []
-        hop = room.hops.get(step.layers)
+        hop = state.hops.get(step.layers)
         if hop is None:
-            hop = room.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
-            hop.begun(room.begun.pop(step.layers, 0))
-            hop.transcript = room.transcript
+            hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
+            hop.begun(state.begun.pop(step.layers, 0))
+            hop.transcript = state.transcript
         if step.attempt > hop.attempt:
             hop.copy_ends = self.copied(step.session, step.layers)
+            state.queues = step.plan.queues
         hop.windows = self.held is not None and self.held.windows
         return [*freed, *hop.step(step, source, now)]
 
@@ -330,55 +360,150 @@ class HopTable:
             return f"this node's engine is number {held.generation}, not {hop.generation}"
         return ""
 
+    def _too_long(self, step: Step) -> str:
+        """Why the session would not fit even alone; "" if it may. A part of the layers can hold more."""
+        held = self.held
+        if held is not None and step.layers == held.layers and 0 < held.kv_tokens < step.reserve_tokens:
+            return f"this node holds {held.kv_tokens} tokens, not {step.reserve_tokens}"
+        return ""
+
     def _crowded(self) -> str:
         """Why no other session can begin; "" if one can."""
-        if len(self._rooms) >= self._max_sessions:
+        if len(self._sessions) >= self._max_sessions:
             return f"{self._max_sessions} sessions run here"
         if self.computing >= self._max_computing:
             return f"{self.computing} steps wait for this engine"
         return ""
 
-    def _make_way(self, now: float) -> list[Effect]:
-        """Evict abandoned sessions whose prompts or slots a new request may need."""
+    def _make_way(self, session: SessionId, rank: int, now: float) -> list[Effect]:
+        """Evict abandoned sessions whose prompts or slots a new request may need, or else a later one."""
         effects = self._forget(
-            [session for session, room in self._rooms.items() if room.orphaned and not room.transcript.answered]
+            [session for session, state in self._sessions.items() if state.orphaned and not state.transcript.answered]
         )
         while self._crowded():
-            steps_wait = len(self._rooms) < self._max_sessions
+            steps_wait = len(self._sessions) < self._max_sessions
             going = self._longest_silent(now, computing=steps_wait)
             if not going:
-                break
+                rivals = [other for other, state in self._sessions.items() if state.computing or not steps_wait]
+                if (last := self._last_after(session, rank, rivals)) is None:
+                    break
+                going = [last]
+                effects += self._preempt(last)
             effects += self._forget(going)
         return effects
+
+    # --- when memory is short -----------------------------------------------------------------------------------------
+
+    def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        """The engine has refused a run. Try it again with the memory of an abandoned or later session, or let it wait."""
+        state = self._sessions[job.session]
+        waiting = {run.session for run in self._waiting.values()}
+        holders = [
+            session
+            for session, other in self._sessions.items()
+            if other is not state and (other.has_rows or (other.computing and session not in waiting))
+        ]
+        if going := self._longest_silent(now, beside=state):
+            effects = self._forget(going)
+        elif last := self._last_after(job.session, state.rank, holders):
+            effects = [*self._preempt(last), Forget(last)]
+        elif holders and state.rank:
+            return self._wait(job, hop, detail, now)
+        else:
+            return hop.failed(job.ticket, LossReason.FULL, detail, now)
+        if self._trying is None:  # nobody after it may take that memory
+            self._trying = self._waiting[job.ticket] = job
+        return [*effects, job]
+
+    def _wait(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        if not self._sessions[job.session].queues:
+            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True)
+        self._waiting[job.ticket] = job
+        return []
+
+    def _in_order(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Hold back the first run of a session while an earlier one waits."""
+        allowed: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, Compute) and effect is not self._trying:
+                state = self._sessions[effect.session]
+                ahead = (run for run in self._waiting.values() if self._order(run) < self._order(effect))
+                if state.rank and not state.has_rows and any(ahead):
+                    allowed += self._wait(effect, state.hops[effect.layers], "earlier requests wait for memory", now)
+                    continue
+            allowed.append(effect)
+        return allowed
+
+    def _try_next(self) -> list[Effect]:
+        if self._trying is not None or not self._waiting:
+            return []
+        self._turns += 1
+        self._trying = min(self._waiting.values(), key=self._order)
+        return [self._trying]
+
+    def _order(self, run: Compute) -> tuple[int, SessionId]:
+        return self._sessions[run.session].rank, run.session
+
+    def _last_after(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
+        """The last of ``others``, if it comes after that session."""
+        last = max(((self._sessions[other].rank, other) for other in others), default=(0, session))
+        return last[1] if rank and last > (rank, session) else None
+
+    def _preempt(self, session: SessionId) -> list[Effect]:
+        """End a session's hops and tell its entry. The caller has the engine forget it."""
+        state, effects = self._sessions[session], list[Effect]()
+        self.computing -= state.computing
+        for hop in state.hops.values():
+            effects += hop.preempted()
+            self._ignore_until(session, hop.attempt)
+            self.ended.emit(hop)
+        state.hops, state.begun = {}, {}
+        self._stop_waiting(session)
+        return effects
+
+    def _stop_waiting(self, session: SessionId) -> None:
+        """Drop the waiting runs of a session's hops that have ended."""
+        self._waiting = {
+            ticket: run
+            for ticket, run in self._waiting.items()
+            if run.session != session or self.hop(session, run.layers)
+        }
+        if self._trying is not None and self._trying.ticket not in self._waiting:
+            self._trying = None
+
+    # --- the end of a session -----------------------------------------------------------------------------------------
 
     def _longest_silent(
         self, now: float, *, beside: _SessionHops | None = None, computing: bool = False
     ) -> list[SessionId]:
         """The abandoned session that was silent longest, if there is one; ``computing``: of those with a step in the engine."""
         silent = [
-            (room.heard_at, session)
-            for session, room in self._rooms.items()
-            if room is not beside and room.abandoned(now) and (room.computing or not computing)
+            (state.heard_at, session)
+            for session, state in self._sessions.items()
+            if state is not beside and state.abandoned(now) and (state.computing or not computing)
         ]
         return [min(silent)[1]] if silent else []
 
     def _forget(self, sessions: Iterable[SessionId]) -> list[Effect]:
         for session in sessions:
-            room = self._rooms.pop(session)
-            self.computing -= room.computing
-            for hop in room.hops.values():
+            state = self._sessions.pop(session)
+            self.computing -= state.computing
+            for hop in state.hops.values():
                 self.ended.emit(hop)
+            self._stop_waiting(session)
         return [Forget(session) for session in sessions]
 
-    def _answer(self, ask: Ask, room: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
-        if room is None or (
-            not room.hops and ask.session in self._ended
+    def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
+        if state is None or (
+            not state.hops and ask.session in self._ended
         ):  # one UNSEEN covers all of this node's ranges
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
-        for hop in room.hops.values():
-            yield Send(source, structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick))
+        # The earlier sessions may be held up at other nodes while this engine idles. They have their own time limits.
+        waited = self._turns if any(run.session == ask.session for run in self._waiting.values()) else 0
+        for hop in state.hops.values():
+            yield Send(source, structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick + waited))
 
     def _ignore_until(self, session: SessionId, attempt: int) -> None:
         self._ended[session] = max(attempt, self._ended.get(session, -1))
@@ -388,11 +513,12 @@ class HopTable:
 
     def _end(self, end: End) -> list[Effect]:
         self._ignore_until(end.session, end.attempt)
-        room = self._rooms.get(end.session)
-        if room is None:
+        state = self._sessions.get(end.session)
+        if state is None:
             return []
-        later = {layers: hop for layers, hop in room.hops.items() if hop.attempt > end.attempt}
+        later = {layers: hop for layers, hop in state.hops.items() if hop.attempt > end.attempt}
         if later:
-            room.hops = later
+            state.hops = later
+            self._stop_waiting(end.session)
             return []
         return self._forget([end.session])

@@ -59,6 +59,7 @@ PLANS_KEPT: Final = 128  # twice as many sessions as a node has by default; 2 kB
 
 _Name = Annotated[str, Meta(max_length=128)]
 _Guess = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_GUESS)]
+_Rank = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _FlatHop = tuple[HexNodeId, int, int, Count]  # node, first layer, end layer, generation
 _FlatRoute = Annotated[list[Any], Meta(min_length=1, max_length=MAX_HOPS)]
 
@@ -68,6 +69,9 @@ class Plan(Struct, frozen=True, dict=True):
 
     ``route`` begins with the receiver; ``origin`` is the range of the sending hop (None: the entry). A plan travels as one value
     of bytes in every step. Both ends cache it: the sender its encoded bytes, the receiver the decoded object.
+
+    ``rank`` orders sessions when a hop is full (`places.py`); it is 0 if a released node made or passed on the plan. ``queues``:
+    the entry has found no other replica, so a hop without memory keeps the step until it has some.
     """
 
     session: HexSessionId
@@ -79,6 +83,8 @@ class Plan(Struct, frozen=True, dict=True):
     origin: LayerRange | None
     entry: HexNodeId
     sampling: Sampling
+    rank: _Rank = 0
+    queues: bool = False
 
     @cached_property
     def onward(self) -> Plan:
@@ -87,8 +93,11 @@ class Plan(Struct, frozen=True, dict=True):
 
     @cached_property
     def packed(self) -> bytes:
-        """The encoded plan."""
-        return pack({**structs.asdict(self), "route": [_flat(hop) for hop in self.route]})
+        """The encoded plan, without the fields that have their defaults."""
+        fields = {
+            name: value for name, value in structs.asdict(self).items() if value or name not in ("rank", "queues")
+        }
+        return pack({**fields, "route": [_flat(hop) for hop in self.route]})
 
 
 @lru_cache(PLANS_KEPT)
@@ -291,14 +300,17 @@ class LossReason(StrEnum):
 
 
 class Lost(_OfAttempt, frozen=True):
-    """The hop ``layers`` at ``node`` cannot go on with ``attempt``."""
+    """The hop ``layers`` at ``node`` cannot go on with ``attempt``. ``passing``: it is full of sessions that will end, and this
+    one may wait for that as long as it takes."""
 
     KIND = "chain.lost"
+    SPARSE = ("passing",)
 
     node: HexNodeId
     layers: LayerRange
     why: LossReason
     detail: Annotated[str, Meta(max_length=MAX_DETAIL)] = ""
+    passing: bool = False
 
     def to_wire(self) -> object:
         return structs.replace(self, detail=clip(self.detail[:MAX_DETAIL]))
@@ -351,7 +363,7 @@ class Open(_OfAttempt, frozen=True):
 
     KIND = "chain.open"
     BODY = "ids"
-    SPARSE = ("answered",)
+    SPARSE = ("answered", "rank")
 
     hop: Hop
     digest: _Name
@@ -359,6 +371,7 @@ class Open(_OfAttempt, frozen=True):
     reserve_tokens: Position = field(name="reserve")
     ids: bytes = b""
     answered: Position = 0  # the last ids are those of a resumed answer; only for hops that have a layout
+    rank: _Rank = 0  # as in `Plan`
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4 or 4 * self.answered > len(self.ids):

@@ -123,11 +123,10 @@ class Relay:
             return
         engine = self._served.engine
         info = engine.info if engine else None
-        self.hops.held = (
-            HeldLayers(info.spec.digest, info.layers, info.generation, windows=info.deterministic and info.rewinds)
-            if info
-            else None
-        )
+        self.hops.held = None
+        if info is not None:
+            windows = info.deterministic and info.rewinds
+            self.hops.held = HeldLayers(info.spec.digest, info.layers, info.generation, windows, info.kv_tokens)
         self.hops.computing = len(self._stops)
         if engine is not None and isinstance(message, Ask):
             self.hops.engine_tick = engine.health().tick

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from meshd.inference.engine import Choice, Constraint, Sampling
 from meshd.signals import Signal
-from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +40,7 @@ class GenerationRequest:
     drafts: bool = True  # speculative decoding; changes the speed, never the answer
     constraint: Constraint | None = None
     score_prompt: bool = False  # see `Tokens.prompt`
+    rank: int = 0  # set by the entry (`places.py`)
 
     @property
     def guided(self) -> bool:
@@ -151,3 +152,7 @@ class Chain(Protocol):
     """The entry's service. Leaving the context cancels the request everywhere."""
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...
+
+    def context_length(self, spec: ModelSpec) -> int:
+        """The most tokens that a prompt and its answer may have together (`context.py`)."""
+        ...

@@ -24,7 +24,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.routing.planner import Planner
-from meshd.vocabulary import NodeId, SessionId
+from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 MAX_REQUESTS: Final = 64
 MAX_RELAYED: Final = 256
@@ -80,6 +80,7 @@ class ChainService:
         )
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
+        self.context = self._entry.context
 
     def use(self, states: StateSource) -> None:
         """Take state from ``states`` instead of computing it again."""
@@ -97,6 +98,10 @@ class ChainService:
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]:
         """`chain.request.Chain`: leaving the context cancels the request everywhere."""
         return self._entry.generate(request)
+
+    def context_length(self, spec: ModelSpec) -> int:
+        """`chain.request.Chain`."""
+        return self._entry.context_length(spec)
 
     async def handle(self, node_id: NodeId, first: Message, stream: Stream) -> None:
         """Serve an inbound ``chain.*`` stream until it ends."""

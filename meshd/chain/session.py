@@ -16,7 +16,9 @@ Invariants:
 * Progress is a reply or a changed answer to `Ask`, so a long replay is not a stall.
 * A request ends at its deadline or, without one, after `GenerationRequest.stall_s` without computation. Waiting for an engine
   that works on other sessions is not a stall.
-* A pause of this process does not count as a peer's silence.
+* A pause of this process counts neither as a peer's silence nor as a stall.
+* If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
+  request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
 * Drafts follow the last token of a plain step and never count as sent. `StepBuilder.take` verifies them.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
@@ -136,6 +138,7 @@ class Session:
         self._prepare_at = now
         self._stuck: _Stuck | None = None
         self._place_by = math.inf  # full nodes are retried for this token until then
+        self._passing = False  # a hop has said since the last retry that its shortage will pass
         self._opening: PrefixLookup | None = None
         self._warm: frozenset[tuple[NodeId, LayerRange]] = frozenset()
         self._expires = math.inf if request.deadline_s is None else now + request.deadline_s
@@ -253,6 +256,7 @@ class Session:
             return []
         if now >= self._due + PAUSED_S:
             self._liveness.excuse(now)
+            self._computed_at = min(now, self._computed_at + now - self._due)
             self._progress(now)
         if now >= self._ends_at:
             return self._fail(DeadlineExceeded(self._lateness(now)))
@@ -333,6 +337,8 @@ class Session:
             return []
         if lost.why is LossReason.GRAMMAR:
             return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
+        if lost.passing:
+            self._passing, self._computed_at = True, now
         return self._lose({lost.node}, lost.why, source, now)
 
     def _progressed(self, progress: Progress, source: NodeId, now: float) -> list[Effect]:
@@ -548,6 +554,7 @@ class Session:
     def _lose(self, nodes: set[NodeId], why: LossReason, reporter: NodeId, now: float) -> list[Effect]:
         """Mark all attempts through ``nodes`` dead; fail over if needed."""
         self._opening = None
+        self._steps.guided = {hop: known for hop, known in self._steps.guided.items() if hop.node_id not in nodes}
         for node in nodes:
             self._replacements.lost(node, why, reporter, now)
             self._liveness.drop(node)
@@ -574,13 +581,17 @@ class Session:
             self._progress(now)
             # Hops that saw a later attempt no longer report on this one. Re-send it if a loss is likely.
             return self._again(now) if self._current.nodes & self._refused else []
-        if any(self._replicas.pending(layers) for layers in found.missing):
+        full = self._replacements.full(self.route, bad, now)
+        if not full and any(self._replicas.pending(layers) for layers in found.missing):
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
-        if self._replacements.full(self.route, bad, now):
-            self._place_by = min(self._place_by, now + PLACE_S)
-            if now + PLACE_AGAIN_S <= self._place_by:
-                self._stuck = _Stuck(bad, reason, self._place_by, now + PLACE_AGAIN_S)
+        if full:
+            patience_s = self._request.stall_s - PLACE_S if self._steps.begun else 0.0
+            self._place_by = min(math.inf if self._passing else self._place_by, now + max(PLACE_S, patience_s))
+            again_s = RETRY_S if self._passing and not self._steps.queues else PLACE_AGAIN_S
+            self._steps.queues, self._passing = True, False
+            if now + again_s <= self._place_by:
+                self._stuck = _Stuck(bad, reason, self._place_by, now + again_s)
                 return []
         return self._fail(self._unavailable(found.missing, bad, now, pending=False))
 
@@ -602,9 +613,11 @@ class Session:
     def _unavailable(
         self, missing: tuple[LayerRange, ...], bad: frozenset[NodeId], now: float, *, pending: bool
     ) -> MeshdError:
-        if self._replacements.full(self.route, bad, now):
-            return Busy(f"no room for another session at layers {', '.join(map(str, missing))}")
-        return StageUnavailable(list(missing), pending=pending)
+        if not self._replacements.full(self.route, bad, now):
+            return StageUnavailable(list(missing), pending=pending)
+        if self._steps.begun:
+            return StageUnavailable(list(missing), why="no replica has room to go on with this answer")
+        return Busy(f"no room for another session at layers {', '.join(map(str, missing))}")
 
     def _ask(self, now: float) -> list[Effect]:
         self._hedge_timer.asked(now)

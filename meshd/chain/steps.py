@@ -98,6 +98,8 @@ class StepBuilder:
         self.scoring = request.score_prompt and not request.forced
         self.scores: tuple[Choice, ...] = ()  # of the prompt, from position 1 on
         self.guided: dict[Hop, int] = {}  # the exit that has the constraint, and how many ids of the answer it has
+        self.queues = False  # `Plan.queues`, from the next attempt on
+        self._rank = request.rank
         self._seq = 0
         self._planned: Plan | None = None  # of the latest step
         self._guessed_from: int | None = None  # the first position that was ever sent as a guess
@@ -108,9 +110,14 @@ class StepBuilder:
         return self.prompt_len + self._max_tokens - len(self.ids)
 
     @property
+    def begun(self) -> bool:
+        """Whether the client has a part of the answer."""
+        return len(self.ids) > self.prompt_len
+
+    @property
     def finished(self) -> str:
         """Why the answer is complete: stop or length; empty while it is not."""
-        if len(self.ids) > self.prompt_len and self.ids[-1] in self._eos_ids:
+        if self.begun and self.ids[-1] in self._eos_ids:
             return "stop"
         return "" if self.left > 0 else "length"
 
@@ -118,8 +125,9 @@ class StepBuilder:
         """Ask ``hop`` what it has of the prompt, and of a resumed answer."""
         end = len(self.ids) if with_answer else self.prompt_len
         ids = pack_ids(self.ids[:end])
+        answered = end - self.prompt_len
         return Open(
-            self.session, attempt, hop, self.digest, self._tenant, self._reserve(end), ids, end - self.prompt_len
+            self.session, attempt, hop, self.digest, self._tenant, self._reserve(end), ids, answered, self._rank
         )
 
     def transcript(self, start: int) -> Transcript:
@@ -213,12 +221,14 @@ class StepBuilder:
                 origin=None,
                 entry=self.entry,
                 sampling=self._sampling,
+                rank=self._rank,
+                queues=self.queues,
             )
         return self._planned
 
     def _reserve(self, end: int) -> int:
-        """Room for the prompt and the next few hundred tokens, never more than the request can use."""
-        grown = max(1, -(-(end - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
+        """Room for the ids so far and the next few hundred tokens, never more than the request can use."""
+        grown = max(1, -(-(max(end, len(self.ids)) - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
         return self.prompt_len + min(self._max_tokens, grown)
 
 

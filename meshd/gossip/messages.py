@@ -156,6 +156,7 @@ class _Advert(Struct, omit_defaults=True):
     own_capability: _Capability | None = field(name="C", default=None)
     own_entry: bool = field(name="E", default=False)
     private: bool = field(name="P", default=False)
+    kv_tokens: _Count = field(name="T", default=0)
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
 
 
@@ -258,6 +259,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
         own_entry=offer.own_entry,
         private=offer.private,
+        kv_tokens=offer.kv_tokens,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -288,6 +290,7 @@ def _offer(read: _Advert) -> Offer:
         _capability(read.own_capability) if read.own_capability else None,
         read.own_entry,
         private=read.private,
+        kv_tokens=read.kv_tokens,
     )
 
 

@@ -50,5 +50,6 @@ class ServedModel:
                 layers=self.stage.layers,
                 generation=info.generation,
                 layout=self.layout,
+                kv_tokens=max(1, min(info.kv_tokens, spec.context)),
             ),
         )

@@ -69,11 +69,12 @@ class RoomModels:
     def _row(self, record: ListRecord) -> dict[str, Any]:
         known, standing = record.model, self.standing(record.model)
         host = self._follower.host_of(known)
+        spec = host.served.spec if host else None
         return {
             "name": known.name,
             "digest": known.digest,
             "state": standing.state,
-            "context_length": host.served.spec.context if host and host.served.spec else known.context,
+            "context_length": host.chain.context_length(spec) if host and spec else known.context,
             "replicas": standing.replicas,
             "left_out": [{"name": name, "reason": why} for name, why in (self.left_out(known.digest) or {}).items()],
             **({"progress": round(standing.progress, 3)} if standing.progress is not None else {}),

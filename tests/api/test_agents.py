@@ -39,6 +39,9 @@ TOOL = openai.pydantic_function_tool(Weather)
 class Rehearsal:
     """A chain of one node with the rehearsal model."""
 
+    def context_length(self, spec: Any) -> int:
+        return spec.context
+
     @asynccontextmanager
     async def generate(self, request: Any) -> AsyncIterator[Any]:
         async with open_room() as room:

@@ -71,6 +71,7 @@ class Node:
     capacity_mb: int = 0
     arith: str = "hash"
     guides: bool = True
+    tells_tokens: bool = True
     served: ServedModel | None = None
     copies: CopyService | None = None
     roster: FakeRoster | None = None
@@ -101,6 +102,7 @@ class Room:
         self.max_batch = 32
         self.copying: CopySettings | None = None
         self.max_sessions = 256
+        self.max_requests = 64
         self.net = FakeNet()
         self.planner: Planner = FakePlanner()
         self.directory = Directory(node_id(0))
@@ -133,6 +135,7 @@ class Room:
             served=served,
             planner=self.planner,
             rng=random.Random(number * 1000 + epoch),
+            max_requests=self.max_requests,
             max_relayed=self.max_sessions,
             drafts=lambda request: self.drafts(request) if self.drafts else NgramDrafts(),
         )
@@ -182,6 +185,7 @@ class Room:
                             layers=n.layers,
                             generation=n.epoch,
                             loading=n.loading,
+                            kv_tokens=n.engine.info.kv_tokens if n.engine and n.tells_tokens else 0,
                         ),
                     ),
                 ),

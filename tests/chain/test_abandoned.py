@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.chain.request import GenerationRequest
-from meshd.errors import Busy
+from meshd.errors import Busy, DeadlineExceeded
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, node_id, open_room, run
@@ -37,8 +37,8 @@ def test_a_vanished_entry_locks_no_other_out(how: str, scarce: str) -> None:
                 for number in range(3):
                     clients.start_soon(client, number)
                 await trio.sleep(1.0)
-                with pytest.raises(Busy):  # they are served
-                    await room.ask(9, GenerationRequest(PROMPT, 8))
+                with pytest.raises(Busy if scarce == "places" else DeadlineExceeded):  # they are served
+                    await room.ask(9, GenerationRequest(PROMPT, 8, deadline_s=2.5))
                 if how == "kill":
                     room.kill(8)
                 else:

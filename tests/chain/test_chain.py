@@ -368,13 +368,13 @@ def test_waiting_for_an_engine_that_works_on_others_is_no_stall() -> None:
     run(main)
 
 
-def test_no_room_for_a_session_is_busy() -> None:
+def test_an_answer_that_outgrows_a_node_ends_there_or_takes_a_larger_replica() -> None:
     async def main() -> None:
         async with open_room() as room:
             await room.add(1, LayerRange(0, 6))
             await room.add(2, LayerRange(6, 12), kv_bytes=64 * 6 * 100)
-            with pytest.raises(Busy):
-                await room.ask(1, GenerationRequest(PROMPT, 200))
+            out = await room.ask(1, GenerationRequest(PROMPT, 200))
+            assert (len(PROMPT) + len(out.tokens), out.finished.reason) == (100, "length")
             await room.add(3, LayerRange(6, 12))
             out = await room.ask(1, GenerationRequest(PROMPT, 200))
             assert out.tokens == reference(PROMPT, 200, LAYERS)

@@ -246,6 +246,17 @@ def test_the_entry_was_paused() -> None:
     run(main)
 
 
+def test_an_answer_goes_on_after_the_whole_room_was_frozen_for_minutes() -> None:
+    async def main() -> None:
+        async with open_room() as room:
+            await room.add(1, LayerRange(0, LAYERS), step_ms=50.0)
+            clock = trio.lowlevel.current_clock()
+            out = await room.ask(1, GenerationRequest(PROMPT, 24), on_token=lambda n: n == 5 and clock.jump(200.0))
+            assert out.tokens == reference(PROMPT, 24, LAYERS)
+
+    run(main)
+
+
 def _strike(room: Room, how: str, victim: int) -> None:
     if how == "kill":
         room.kill(victim)

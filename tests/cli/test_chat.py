@@ -76,7 +76,7 @@ def test_a_question_beyond_the_context_names_the_cure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert talk("x" * SPEC.context + "\n", Rig(FakeChain(tuple(b"yes"))), monkeypatch, person=True) == 0
-    assert capsys.readouterr().err.endswith("nothing can follow it; /new starts a new conversation\n")
+    assert capsys.readouterr().err.endswith("or --kv-reserve; /new starts a new conversation\n")
 
 
 def test_commands_and_several_lines(monkeypatch, capsys):

@@ -46,6 +46,10 @@ class FakeChain:
     requests: list[GenerationRequest] = field(default_factory=list)
     running: int = 0
     stopped: int = 0
+    context: int | None = None
+
+    def context_length(self, spec) -> int:
+        return self.context or spec.context
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[Event]]:

@@ -275,7 +275,7 @@ def test_what_cannot_fit_is_refused_before_a_process_exists() -> None:
     config = config_for(Path("/m"), SPEC, WHOLE, fits)
     assert (config.kv_budget_bytes, config.private_budget_bytes) == (64 * MB, 48 * MB)
     roomy = config_for(Path("/m"), SPEC, WHOLE, WorkerOptions(memory_bytes=RUNTIME + weights + 300 * MB))
-    assert (roomy.kv_budget_bytes, roomy.private_budget_bytes) == (256 * MB, 225 * MB)
+    assert (roomy.kv_budget_bytes, roomy.private_budget_bytes) == (256 * MB, 192 * MB)
     small = WorkerOptions(memory_bytes=RUNTIME + weights - 5 * MB)
     with pytest.raises(DoesNotFit, match=r"layers 0\.\.4 of tiny take 210 MB .* 5 MB more than the 535 MB"):
         config_for(Path("/m"), SPEC, WHOLE, small)

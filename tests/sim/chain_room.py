@@ -233,7 +233,7 @@ class SimRoom:
 
         def tell() -> None:
             hops = self.nodes[teller].hops
-            for session in list(hops._rooms):
+            for session in list(hops._sessions):
                 self._hop_effects(teller, hops.unreachable(session, node, why, attempt))
             for one in list(self.running.values()):
                 ticket = one.tickets.get(node, 0)

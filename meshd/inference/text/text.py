@@ -93,7 +93,8 @@ class Text(Compiler, Protocol):
 def too_long(tokens: int, limit: int, param: str) -> ContextLengthExceeded:
     """The error for a text whose beginning has ``tokens`` already."""
     return ContextLengthExceeded(
-        f"the prompt has more than {tokens} tokens and the model a context of {limit}", param=param
+        f"the prompt has more than {tokens} tokens and the model a context of {limit}. {ContextLengthExceeded.cure}",
+        param=param,
     )
 
 

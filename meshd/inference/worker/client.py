@@ -84,10 +84,9 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
     """Build the worker's config. Raises DoesNotFit with the shortfall."""
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
-        left = _left_bytes(spec, layers, options, options.memory_bytes)
-        kv_bytes = min(kv_bytes, left)
+        kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
         # Copies of weights make torch faster, but the model's whole context and some company come first.
-        private_bytes = left - min(kv_bytes, max(kv_bytes_for(spec, layers, spec.context), left // 4))
+        private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
     return messages.WorkerConfig(
         folder=str(folder.resolve()),
         layers=layers,
@@ -144,7 +143,7 @@ class WorkerEngine:
         self._child = child
         self._link = link
         self._info = info
-        self._most_kv_bytes: int | None = None  # what the weights and their copies leave
+        self._copied_bytes = 0  # copies of weights, which are paid from the KV budget
         self._closing = False
 
     @classmethod
@@ -193,11 +192,9 @@ class WorkerEngine:
             kv_tokens=loaded.kv_tokens,
         )
         engine = cls(child, link, info)
-        if options.memory_bytes is not None:
-            copied = min(loaded.private_bytes, config.private_budget_bytes or 0)
-            engine._most_kv_bytes = _left_bytes(spec, layers, options, options.memory_bytes) - copied
-            if config.kv_budget_bytes > engine._most_kv_bytes:
-                engine.resize_kv(config.kv_budget_bytes)
+        engine._copied_bytes = min(loaded.private_bytes, config.private_budget_bytes or 0)
+        if engine._copied_bytes:
+            engine.resize_kv(config.kv_budget_bytes)
         return engine
 
     @property
@@ -304,8 +301,7 @@ class WorkerEngine:
                 with contextlib.suppress(BadFrame):
                     self._info = replace(self._info, kv_tokens=messages.Positions.read_untrusted(reply).have)
 
-        if self._most_kv_bytes is not None:
-            kv_bytes = min(kv_bytes, self._most_kv_bytes)
+        kv_bytes = max(kv_bytes - self._copied_bytes, kv_bytes // 4)
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
 

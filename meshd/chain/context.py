@@ -1,0 +1,86 @@
+"""The context length that a room announces for a model: the longest session that its best route holds when idle. Pure.
+
+Clients discard their history when a prompt is too long, so a shortage that may pass must not shorten the context. It keeps its
+value for `HOLD_S` after a node of that route has gone. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from meshd.directory import Directory, Member
+from meshd.dtypes import GGUF, SAFETENSORS
+from meshd.kv_budget import tokens_held
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
+
+HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
+_RELEASED_RESERVE: Final = 0.2
+_RELEASED_GRAIN: Final = 256
+
+
+def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
+    """The tokens that the roomiest route holds now, and its nodes. 0 and none while some layer has no holder."""
+    holders = [
+        (_tokens_at(member, layers, spec), member.node_id, layers)
+        for member in directory.members.values()
+        if _present(member) and member.advert.offer.digest == spec.digest and (layers := member.advert.offer.layers)
+    ]
+    missing, nodes = set(range(spec.num_layers)), set()
+    for tokens, node, layers in sorted(holders, reverse=True):
+        if useful := missing.intersection(range(layers.start, layers.end)):
+            missing -= useful
+            nodes.add(node)
+        if not missing:
+            return min(tokens, spec.context), frozenset(nodes)
+    return 0, frozenset()
+
+
+def _present(member: Member) -> bool:
+    alive = member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not member.advert.draining
+    return alive and member.admitted is not False and member.incompatible is None
+
+
+def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
+    """Nodes that do not advertise the number are of a release that gives KV a fifth of the capacity, shared among its models."""
+    advert = member.advert
+    if advert.offer.kv_tokens or not advert.capability.capacity_mb:
+        return advert.offer.kv_tokens or spec.context
+    kv_bytes = int(advert.capability.capacity_mb * MB * _RELEASED_RESERVE) // len(advert.offers)
+    tokens = tokens_held(spec, layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
+    if spec.dtype in SAFETENSORS:  # their buffers are rounded up
+        tokens -= tokens % _RELEASED_GRAIN
+    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # their sessions grow by whole steps
+        tokens -= _RELEASED_GRAIN
+    return max(1, tokens)
+
+
+class AnnouncedContext:
+    """Follows the room. ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known."""
+
+    def __init__(self) -> None:
+        self.planned: Callable[[], int] = lambda: 0
+        self._tokens = 0
+        self._nodes: frozenset[NodeId] = frozenset()
+        self._short_since: float | None = None
+
+    def look(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
+        """Take note of the room. False if the last route says nothing about the next: the model is idle, or was never loaded."""
+        tokens, nodes = best_route(directory, spec)
+        members = [directory.get(node) for node in self._nodes]
+        gone = any(not (member and _present(member)) for member in members)
+        reloading = tokens and any(member and member.advert.offer.layers is None for member in members)
+        if tokens < self._tokens and (gone or reloading):
+            self._short_since = now if self._short_since is None else self._short_since
+            if now < self._short_since + HOLD_S:
+                return True
+        else:
+            self._short_since = None
+        if tokens:
+            self._tokens, self._nodes, self._short_since = tokens, nodes, None
+        return bool(tokens)
+
+    def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
+        """The context length to announce and to enforce."""
+        known = self._tokens if self.look(directory, spec, now) else self.planned() or self._tokens
+        return min(known or spec.context, spec.context)
