@@ -385,7 +385,7 @@ class Config:
         "auto|bf16|fp16|fp32|int8",
         "arithmetic (auto: the checkpoint's)",
     )
-    threads: int | None = _option(_whole(1, 1024), None, "N", "compute threads (default: cores - 1)")
+    threads: int | None = _option(_whole(1, 1024), None, "N", "compute threads (default: all fast cores that are free)")
     deterministic: bool = _option(
         _bool, True, "", "the same answer bit for bit: alone, beside others, after a recovery"
     )

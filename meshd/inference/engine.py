@@ -269,6 +269,9 @@ class EngineInfo:
     rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
     layout: str = ""  # names the format of its copies; "": it makes none
     pairs: bool = False  # it implements `Pairing`
+    version: str = ""  # of the library that computes
+    build: str = ""  # what that library uses of this device
+    threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
 
 

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     """Load a llama.cpp stage."""
-    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
+    from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
+    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
 
     stage = LlamaStage(
         Path(config.folder),
@@ -42,6 +43,8 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         layout=stage.layout,
         pairs=stage.pairs,
         warnings=tuple(warnings),
+        version=VERSION,
+        build=stage.build,
     )
 
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import platform
+import re
 import time
 import weakref
 from collections import deque
@@ -39,6 +40,7 @@ from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.worker.copies import all_finite
+from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
 from meshd.kv_budget import SPARE_CELLS, pool_cells
 from meshd.links.interface import Message
@@ -214,6 +216,11 @@ class LlamaStage:
             repr((describe(), self._segments.first.gpu_model, PASS_ROWS, self.deterministic, *self._kernels)).encode()
         ).hexdigest()[:12]
 
+    @property
+    def build(self) -> str:
+        """The GPU, or the processor's features that the library uses."""
+        return self._segments.first.gpu_model or " ".join(re.findall(r"(\w+) = 1", describe()))
+
     def charge_for(self, tokens: int) -> int:
         """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
         the budget bounds their number too."""
@@ -380,11 +387,15 @@ class LlamaStage:
     @property
     def layout(self) -> str:
         """A position is its keys, then its values, in half precision. Empty where the state cannot be copied."""
+        return "" if self._why_no_copies else f"llama.cpp {VERSION} 1"
+
+    @property
+    def _why_no_copies(self) -> str:
         try:
-            fits = sum(snapshot for _, snapshot in self.sizes(self.layers)) <= MAX_SNAPSHOT_BYTES
-        except EngineFailed:
-            return ""
-        return f"llama.cpp {VERSION} 1" if fits else ""
+            size = sum(snapshot for _, snapshot in self.sizes(self.layers))
+        except EngineFailed as error:
+            return error.message
+        return f"{size // MB} MB of recurrent state is too much" if size > MAX_SNAPSHOT_BYTES else ""
 
     @property
     def log_bytes(self) -> int:
@@ -489,7 +500,8 @@ class LlamaStage:
         self._measure_speed(rows)
         if model := self._segments.first.gpu_model:
             self._measure_speed(rows)  # the first run compiled the kernels
-            return [f"on a GPU ({model}) the last bits of a row depend on its batch: a recovery may change tokens"]
+            inexact = f"on a GPU ({model}) the last bits of a row depend on its batch: a recovery may change tokens"
+            return [inexact, *self._fallbacks()]
         if self.deterministic:
             self._limit_batch(rows, logits=False)
             # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
@@ -501,16 +513,18 @@ class LlamaStage:
         return warnings
 
     def _fallbacks(self) -> list[str]:
-        """What costs speed, because this build is not as expected."""
+        """What costs speed or copies, because the library or the model is not as most are."""
         other, cure = (
             "this build of llama.cpp has other insides than meshd knows",
             "`meshd install` brings the right one",
         )
+        gpu = self._segments.first.gpu_model
         found = {
             "llama.cpp rounds otherwise for several rows: answers are computed one row at a time": self._answer_rows
             == 1,
-            f"{other} (tensors): batches and long conversations are slower; {cure}": not tensors_are_known(),
-            f"{other} (buffers): long conversations are slower; {cure}": not buffers_are_known(),
+            f"{other} (tensors): batches and long conversations are slower; {cure}": not (self._own_graphs or gpu),
+            f"{other} (buffers): long conversations are slower; {cure}": not (buffers_are_known() or gpu),
+            no_copies(why := self._why_no_copies): bool(why),
         }
         return [warning for warning, applies in found.items() if applies]
 

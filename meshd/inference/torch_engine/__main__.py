@@ -25,7 +25,9 @@ _KEPT_PRODUCTS = 48  # oneDNN primitives, 0.6 MB each; the default is 1024
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
     """Load a torch stage."""
-    from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
+    import torch  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
+
+    from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # the same
     from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
     from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
 
@@ -57,7 +59,12 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         layer_ms_1=layer_ms_1,
         layer_ms_64=layer_ms_64,
         private_bytes=stage.private_bytes,
-        warnings=tuple(stage.warnings),
+        warnings=(
+            *stage.warnings,
+            *(() if arrays.layout else (messages.no_copies("torch keeps no plain keys and values"),)),
+        ),
+        version=torch.__version__,
+        build=config.gpu or torch.backends.cpu.get_cpu_capability(),
     )
 
 

@@ -55,6 +55,9 @@ class ArrayStage:
     def shrink(self) -> None:
         """Each session's buffers end with it."""
 
+    def use_threads(self, threads: int) -> None:
+        torch.set_num_threads(threads)
+
     def rest(self) -> bool:
         return False
 

@@ -145,6 +145,7 @@ class Vitals:
         self._clock = clock
         self._busy_since: float | None = None
         self._rate = Rate()
+        self.computed_s = 0.0  # what the last computation took
         self.tick = 0
         self.queue = 0
         self.sessions = 0
@@ -164,7 +165,7 @@ class Vitals:
 
     def finish(self) -> None:
         """The computation is over."""
-        self._busy_since = None
+        self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
 
     def generated(self, tokens: int) -> None:
         """Add generated tokens to the throughput window."""

@@ -149,13 +149,8 @@ class Loop:
             copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config.digest) if copying else None
         )
 
-    def run_forever(self) -> None:
-        """Run until the daemon is gone (EOFError)."""
-        while True:
-            self.turn()
-
     def turn(self) -> None:
-        """Take what arrived, compute one tick, answer."""
+        """Take what arrived, compute one tick, answer. Raises EOFError when the daemon is gone."""
         self._listen()
         self._sessions.expire(self._clock(), {running.run.session for running in self._runs.values()})
         self._vitals.begin()

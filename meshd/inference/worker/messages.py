@@ -27,6 +27,7 @@ class WorkerConfig(Packed, frozen=True):
     layers: LayerRange
     dtype: str = "auto"
     threads: int = 1
+    adapts: bool = False  # it takes fewer threads while the cores are busy (`threads.py`)
     deterministic: bool = True
     prepack: str = "auto"
     private_budget_bytes: int | None = None
@@ -59,7 +60,14 @@ class Loaded(Packed, frozen=True):
     rewinds: bool = True  # a session can be truncated at any position
     layout: str = ""  # `CopyingStage.layout`, for a stage that is one
     pairs: bool = False  # it is a `PairingStage`
+    version: str = ""  # of the library that computes
+    build: str = ""  # what the library uses of this device
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
+
+
+def no_copies(why: str) -> str:
+    """The warning of a stage without a ``layout``."""
+    return f"this model's state is not copied to replicas ({why}): after a death, its answers are computed again"
 
 
 class LoadProgress(Packed, frozen=True):

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from meshd import system
+from meshd import device, system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.sessions import most_tokens
+from meshd.inference.worker.threads import ThreadGovernor
 
 if TYPE_CHECKING:
     from meshd.inference.worker.loop import Loop
@@ -46,7 +47,9 @@ def serve(arguments: list[str], load: Load) -> int:
         call = _first_call(link)
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            stage, loaded = load(config, _Progress(link, call.number))
+            governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
+            first = structs.replace(config, threads=governor.threads) if governor else config
+            stage, loaded = load(first, _Progress(link, call.number))
             loaded = structs.replace(loaded, kv_tokens=most_tokens(stage.state(config.layers), config.kv_budget_bytes))
             loop = _loop(stage, loaded, link, config, vitals)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
@@ -55,7 +58,11 @@ def serve(arguments: list[str], load: Load) -> int:
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
         system.lower_priority(_NICE)
         link.reply(call.number, loaded.message())
-        loop.run_forever()
+        threads = first.threads
+        while True:  # until the daemon is gone
+            loop.turn()
+            if governor and governor.record(time.monotonic(), vitals.computed_s) != threads:
+                stage.use_threads(threads := governor.threads)
     return 0
 
 

@@ -91,6 +91,10 @@ class Stage(Protocol):
         """Note the new budget of its sessions."""
         ...
 
+    def use_threads(self, threads: int) -> None:
+        """Compute with so many threads from now on. No bit of a result depends on it."""
+        ...
+
     def rest(self) -> bool:
         """Called while there is no session: the stage may rearrange itself. True: states made before are void."""
         ...
