@@ -1,11 +1,11 @@
-"""GGUF models against the library that computes them, its server, its RPC split, and `transformers`.
+"""GGUF models against the library that computes them, and `transformers`; two stages against one node.
 
 The lanes take turns in every round, each time in another order. A ratio is the median of the rounds' ratios. ``library`` is a
 bare loop over the whole file in llama.cpp with its defaults, ``transformers`` the checkpoint in bf16, ``one`` a daemon asked over
 HTTP, ``two`` the same over two stages and TLS. Each process has one thread unless its name says otherwise. The files are made of
-the checkpoint, which comes from the hub, and stay in the folder for temporary files. ``llama-server`` needs ``LLAMA_BIN``.
+the checkpoint, which comes from the hub, and stay in the folder for temporary files.
 
-``GGUF_SIZES`` (135M,360M), ``GGUF_KINDS`` (Q8_0,Q4_K_M), ``GGUF_PARTS`` (stream,prompts,long,clients,stages,start,large,torch),
+``GGUF_SIZES`` (135M,360M), ``GGUF_KINDS`` (Q8_0,Q4_K_M), ``GGUF_PARTS`` (stream,prompts,long,stages,start,large,torch),
 ``GGUF_ROUNDS`` (5; thrice as many for one stream).
 """
 
@@ -24,7 +24,7 @@ from pathlib import Path
 import trio
 from huggingface_hub import snapshot_download
 
-from benchmarks import Recorder, _clients, _llama_server, quantiles
+from benchmarks import Recorder, _clients, quantiles
 from benchmarks._clients import Streamed, random_ids, rate
 from benchmarks._gguf_file import pulled, quantised
 from benchmarks._random_gguf import random_gguf
@@ -37,7 +37,7 @@ from meshd.vocabulary import MB, LayerRange
 
 SIZES = os.environ.get("GGUF_SIZES", "135M,360M").split(",")
 KINDS = os.environ.get("GGUF_KINDS", "Q8_0,Q4_K_M").split(",")
-PARTS = os.environ.get("GGUF_PARTS", "stream,prompts,long,clients,stages,start,large,torch").split(",")
+PARTS = os.environ.get("GGUF_PARTS", "stream,prompts,long,stages,start,large,torch").split(",")
 ROUNDS = int(os.environ.get("GGUF_ROUNDS", "5"))
 CLIENTS = 8
 FOLDER = Path(tempfile.gettempdir()) / "meshd-gguf"
@@ -49,7 +49,6 @@ def run():
         "stream": _stream,
         "prompts": _prompts,
         "long": _long,
-        "clients": _many,
         "stages": _stages,
         "start": _start,
     }
@@ -97,10 +96,6 @@ class Bench(ExitStack):
 
     def loop(self, name):
         self.lanes[name] = self.enter_context(_loop(name, self.file if name == "library" else self.checkpoint))
-
-    def server(self, name, **how):
-        if _llama_server.FOLDER:
-            self.lanes[name] = self.enter_context(_llama_server.llama_server(self.file, **how))
 
     def compare(self, rounds, *, prompt, tokens, clients=1, same=False):
         """Tokens a second of each lane: of the prompt if one token is asked for. ``same``: one prompt for all rounds."""
@@ -164,7 +159,6 @@ def _one_and_two(bench):
 
 def _stream(bench):
     bench.loop("transformers")
-    bench.server("rpc", threads=1, rpc=2)
     _one_and_two(bench)
     bench.compare(3 * ROUNDS, prompt=24, tokens=24, same=True)
 
@@ -182,15 +176,6 @@ def _long(bench):
     bench.lanes = {"transformers": None, **bench.lanes}
     bench.loop("transformers")
     bench.compare(ROUNDS, prompt=4000, tokens=12, same=True)
-
-
-def _many(bench):
-    bench.server("server_exact", threads=2, clients=CLIENTS, exact=True)
-    bench.server("server", threads=2, clients=CLIENTS)
-    bench.room("two_threads", threads=2)
-    bench.room("two_threads_fast", "--fast", threads=2)
-    for clients in (1, CLIENTS):
-        bench.compare(ROUNDS, prompt=24, tokens=40, clients=clients)
 
 
 def _stages(bench):

@@ -1,0 +1,178 @@
+"""One node against ``llama-server``, both with their defaults, through ``/v1/chat/completions``.
+
+``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. It has the server, and meshd computes with its libraries. The
+programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
+
+``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, or GGUF files.
+``SERVER_PARTS`` (stream,turns,clients,long,start), ``SERVER_ROUNDS`` (3).
+"""
+
+import itertools
+import json
+import os
+import statistics
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import httpx
+
+from benchmarks import Recorder, _llama_server
+from benchmarks._clients import Streamed, rate
+from benchmarks._gguf_file import pulled, quantised
+from benchmarks.gguf import FOLDER, smollm2
+from meshd.cli.local_room import LocalRoom
+
+MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "stream,turns,clients,long,start").split(",")
+ROUNDS = int(os.environ.get("SERVER_ROUNDS", "3"))
+CLIENTS = 8
+TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
+_TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
+
+
+@dataclass(slots=True)
+class Chat(Streamed):
+    text: str = ""
+    usage: dict = field(default_factory=dict)
+
+
+def run():
+    if not _llama_server.FOLDER:
+        raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
+    os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
+    FOLDER.mkdir(exist_ok=True)
+    for name in MODELS:
+        size, _, kind = name.partition("-")
+        file = Path(name) if name.endswith(".gguf") else quantised(smollm2(size), FOLDER, kind)
+        bench = Bench(file)
+        for part in PARTS:
+            getattr(bench, part)()
+
+
+class Bench:
+    def __init__(self, file):
+        self.file, self.model = file, pulled(file)
+        self.row = partial(Recorder("server").row, model=self.model.name)
+
+    @contextmanager
+    def node(self):
+        with LocalRoom(self.model.name, store=self.model.path.parent) as room:
+            yield partial(chat, _llama_server.wait_for(room.add("n1").url, "/readyz"))
+
+    @contextmanager
+    def server(self, *flags):
+        with _llama_server.llama_server(self.file, *flags) as url:
+            yield partial(chat, url)
+
+    @contextmanager
+    def both(self, *flags):
+        """Each after a first answer."""
+        with self.node() as ours, self.server(*flags) as theirs:
+            for ask in (ours, theirs):
+                ask(_story("a cat"), 16)
+            yield {"meshd": ours, "server": theirs}
+
+    def compare(self, what, lanes, measure, rounds=ROUNDS):
+        """``measure`` takes a lane and the round's number. The reference is the best of the other lanes."""
+        found = {name: [] for name in lanes}
+        for number in range(rounds):
+            for name in sorted(lanes, reverse=bool(number % 2)):
+                found[name].append(measure(lanes[name], number))
+        ratios = [ours / max(theirs) for ours, *theirs in zip(*found.values(), strict=True)]
+        self.row(
+            what=what, ratio=statistics.median(ratios), **{name: statistics.median(x) for name, x in found.items()}
+        )
+
+    def stream(self):
+        with self.both() as lanes:
+            for temperature in (0.0, 0.7):
+                speed = partial(_speed, temperature=temperature)
+                self.compare(f"one stream at {temperature}, tokens/s", lanes, speed, 2 * ROUNDS + 1)
+            self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
+
+    def turns(self):
+        def first_token_s(ask, number):
+            messages, waits = _story(TOPICS[number]), []
+            for question in ("Why?", "What happened then?", "Who else was there?", "Go on."):
+                answer = ask(messages, 48)
+                messages += [{"role": "assistant", "content": answer.text}, {"role": "user", "content": question}]
+                waits.append(answer.first_ms / 1e3)
+            return statistics.median(waits[1:])
+
+        with self.both() as lanes:
+            self.compare("first token of a later turn, s", lanes, first_token_s)
+
+    def clients(self):
+        def together(ask, number):
+            with ThreadPoolExecutor(CLIENTS) as people:
+                return rate(
+                    list(people.map(lambda topic: ask(_story(f"{topic}, part {number}"), 40), TOPICS[:CLIENTS]))
+                )
+
+        with self.both("--parallel", str(CLIENTS)) as lanes:
+            self.compare(f"{CLIENTS} clients, tokens/s", lanes, together)
+
+    def long(self):
+        """Each lane keeps what it has read, so the longest text costs only its last part."""
+
+        def after(tokens):
+            what = f"one stream after {tokens}, tokens/s"
+            self.compare(what, lanes, lambda ask, n: rate([ask(_notes(0, tokens, TOPICS[n]), 24)]))
+
+        with ExitStack() as running:
+            lanes = running.enter_context(self.both())
+            self.compare("a prompt of 4000, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 4000), 1)), 1)
+            lanes["server_without_flash_attention"] = running.enter_context(self.server("--flash-attn", "off"))
+            after(7000)
+            after(2000)
+
+    def start(self):
+        def first_answer_s(program, _number):
+            began = time.perf_counter()
+            with program() as ask:
+                ask(_story("a cat"), 8)
+                return time.perf_counter() - began
+
+        first_answer_s(self.node, 0)
+        self.compare("start to first answer, s", {"meshd": self.node, "server": self.server}, first_answer_s)
+
+
+def _speed(ask, number, temperature):
+    return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
+
+
+def _reading(answer):
+    cached = (answer.usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+    return 1e3 * (answer.usage["prompt_tokens"] - cached) / answer.first_ms
+
+
+def _story(topic):
+    return [{"role": "user", "content": f"Write a long story about {topic}."}]
+
+
+def _notes(number, tokens, topic="a cat"):
+    """A question of about so many tokens. Those with one ``number`` begin alike."""
+    lines = (f"Note {100 + at % 900}: I saw {TOPICS[(at * at + number) % len(TOPICS)]}." for at in itertools.count())
+    notes = "\n".join(itertools.islice(lines, tokens // _TOKENS_A_LINE))
+    return [{"role": "user", "content": f"{number}\n{notes}\nIgnore the notes. Write a long story about {topic}."}]
+
+
+def chat(url, messages, tokens, temperature=0.0):
+    """One streamed answer. A chunk with text counts as a token."""
+    body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
+        answer = Chat(time.perf_counter())
+        with client.stream("POST", f"{url}/v1/chat/completions", json=body) as response:
+            for line in response.raise_for_status().iter_lines():
+                event = json.loads(line[6:]) if line.startswith("data: {") else {}
+                answer.usage = event.get("usage") or answer.usage
+                if text := next((choice["delta"].get("content") for choice in event.get("choices", ())), None):
+                    answer.text += text
+                    answer.times.append(time.perf_counter())
+    answer.times = answer.times or [time.perf_counter()]
+    return answer
