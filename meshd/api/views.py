@@ -23,6 +23,7 @@ from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents
 from meshd.doctor.layers import arriving, hangs_on, summary
 from meshd.dtypes import DTYPES, file_format
+from meshd.inference.engine import EngineInfo
 from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
 
 # --- coverage ---------------------------------------------------------------------------------------------------------
@@ -415,6 +416,10 @@ def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
     }
 
 
+def _engine_json(info: EngineInfo) -> dict[str, Any]:
+    return {"version": info.version, "build": info.build, "threads": info.threads}
+
+
 def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
     """``GET /status``. ``in_flight``: requests that this node owns now."""
     directory, facts, spec = view_of(models)
@@ -429,6 +434,7 @@ def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
         "layers": layers.json() if layers else None,
         "models": [own_model_json(model) for model in models if model.name],
         "engine": engine_of(me.advert) if me else None,
+        "engine_info": next((_engine_json(engine.info) for model in models if (engine := model.engine())), None),
         "device": me.advert.capability.device if me else None,
         "state": facts.state,
         "reason": facts.reason,

@@ -9,4 +9,5 @@ from meshd.doctor.finding import Documents, Finding
 def diagnose(documents: Documents) -> list[Finding]:
     """Return all findings: errors before warnings, each in the order list, layers, models, nodes, network."""
     found = [finding for group in (room_list, layers, models, nodes, network) for finding in group.findings(documents)]
+    found += nodes.other_warnings(documents, found)
     return sorted(found, key=lambda finding: finding.severity != "error")

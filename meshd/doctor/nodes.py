@@ -33,6 +33,16 @@ def findings(documents: Documents) -> Iterator[Finding]:
     yield from _lone_dtype(documents)
 
 
+def other_warnings(documents: Documents, found: Sequence[Finding]) -> list[Finding]:
+    """Pass on the queried node's own warnings, such as an engine's fallbacks, unless a finding has them already."""
+    name, command = str(documents.status.get("name") or "this node"), shell("meshd", "status", *at(documents.me))
+    return [
+        Finding("node_warning", "warning", f"{name}: {warning}", "see whether it still holds with", command, (name,))
+        for warning in documents.status.get("warnings", ())
+        if not any(warning in finding.text for finding in found)
+    ]
+
+
 def _failed(documents: Documents) -> Iterator[Finding]:
     """Report a failure of the queried node. Only a node's own ``/status`` has the reason."""
     if documents.status.get("state") != "failed":

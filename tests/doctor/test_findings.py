@@ -289,3 +289,8 @@ def test_further_models(state, more, codes):
     me, *peers = healthy()
     status = {"name": "n1", "models": [{"model": "tiny"}, {"model": "other", "state": state, "reason": "why"}]}
     assert [finding.code for finding in diagnose(Documents(status, me, peers, hive(), **more))] == codes
+
+
+def test_a_fallback_of_the_engine_is_passed_on():
+    finding = only(findings(status={"warnings": ["answers are computed one row at a time"]}))
+    assert (finding.code, finding.text) == ("node_warning", "n1: answers are computed one row at a time")
