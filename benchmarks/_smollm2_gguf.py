@@ -8,7 +8,8 @@ from pathlib import Path
 
 from benchmarks._gguf_file import pulled, quantised
 from meshd.cli.models import ensure
-from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
+from meshd.models.checkpoint import QSPEC_FILE
+from meshd.models.store import ModelStore, StoredModel
 
 CHECKPOINT = "smollm2-135m"
 

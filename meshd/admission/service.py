@@ -70,6 +70,11 @@ class Expectations:
             self._known = {digest: known}  # one model is served at a time
         return known
 
+    def forget(self) -> None:
+        """Look for the qspec afresh at the next call."""
+        self._known.clear()
+        self._recorded.clear()
+
     async def _find(self, digest: str) -> Expected:
         served = self._served.local
         if served is not None and served.spec.digest == digest and served.rehearsal is not None:
@@ -203,6 +208,10 @@ class AdmissionService:
         """Offer a prefill for a spot check. One in a hundred is computed twice."""
         if self._enabled:
             self._spots.consider(ids, route)
+
+    def forget_qspec(self) -> None:
+        """The stored qspec was discarded: fetch or record another when one is needed."""
+        self._expectations.forget()
 
     def proving(self, load: Loader) -> ProvingLoader:
         """Wrap ``load`` so that each engine must pass the self-check."""

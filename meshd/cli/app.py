@@ -27,6 +27,7 @@ from meshd.cli import (
     run_model,
     service,
     tables,
+    verify,
 )
 from meshd.errors import UsageError
 
@@ -101,6 +102,7 @@ app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(models.pull)
 app.command("models")(models.models)
 app.command("rm")(models.remove)
+app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)
 app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(models.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)

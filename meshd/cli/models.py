@@ -24,12 +24,13 @@ from meshd.election import service
 from meshd.errors import LocalError, MeshdError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
+from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.manifest import as_dtype, read_manifest
 from meshd.models.names import ascii_name
 from meshd.models.qspec import QspecFile
-from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
+from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
 
 ModelsDir = Annotated[

@@ -1,4 +1,5 @@
-"""Findings about a room with several models: the layers of the others, too many evictions, and names with two digests."""
+"""Findings about a room with several models: the layers of the others, too many evictions, and names with two digests.
+Also damage to a stored model."""
 
 from __future__ import annotations
 
@@ -8,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from meshd.doctor import layers
-from meshd.doctor.finding import Document, Documents, Finding, shell
+from meshd.doctor.finding import Document, Documents, Finding, Severity, shell
 
 EVICTIONS: Final = 3
 WINDOW_S: Final = 600.0
@@ -21,6 +22,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
         for found in layers.findings(replace(documents, hive=hive, me=me, peers=peers)):
             yield replace(found, text=f"{hive['model']}: {found.text}")
     yield from _failed(documents)
+    yield from _damaged(documents)
     yield from _thrashing(documents)
     yield from _namesakes(documents)
 
@@ -41,6 +43,15 @@ def _failed(documents: Documents) -> Iterator[Finding]:
             text = f"{name} cannot serve {model['model']}: {model['reason']}"
             command = shell("meshd", "stop", model["model"])
             yield Finding("failed_model", "error", text, "fix the cause, or unload it on that device", command, (name,))
+
+
+def _damaged(documents: Documents) -> Iterator[Finding]:
+    for warning in documents.status.get("warnings", ()):
+        if "damaged on this disk" in warning:
+            name, command = str(documents.status["name"]), shell("meshd", "verify")
+            remedy = "the disk may be wearing out: keep the models on another one (--models-dir). To check all of them there:"
+            severity: Severity = "error" if "; not repaired" in warning else "warning"
+            yield Finding("damaged_model", severity, f"{name}: {warning}", remedy, command, (name,))
 
 
 def _thrashing(documents: Documents) -> Iterator[Finding]:

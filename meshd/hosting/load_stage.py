@@ -21,6 +21,7 @@ from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.eventlog import EventLog
+from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.placement import Placement
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
@@ -154,10 +155,11 @@ class StageLoader:
         nursery: trio.Nursery,
         *,
         weights: Weights,
+        integrity: IntegrityService,
         roster: Roster,
     ) -> None:
         self._config, self._local, self._placement = config, local, placement
-        self._nursery, self._weights, self._roster = nursery, weights, roster
+        self._nursery, self._weights, self._integrity, self._roster = nursery, weights, integrity, roster
         self.kv_bytes: int | None = None  # set where residency has budgeted the layers; else the whole reserve
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
@@ -183,7 +185,9 @@ class StageLoader:
             )
         if served.folder is None:
             raise ModelRefused(f"{served.spec.name} has no folder in the store")
+        await self._integrity.check_small_files()
         await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
+        await self._integrity.check_layers(layers, lambda share: progress("checking", share))
         return await WorkerEngine.spawn(
             self._nursery,
             served.folder,

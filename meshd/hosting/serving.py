@@ -25,6 +25,7 @@ from meshd.election.service import ElectionService, read_last_range, write_last_
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, NotReady, StateError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.hosting import model
+from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.load_stage import LoadingLog, StageLoader, Weights, election_settings, log_worker_line
 from meshd.hosting.placement import on_processor, place
 from meshd.inference.engine import Engine
@@ -74,6 +75,9 @@ class ServingService:
         self._fetcher, self._admission, self._hand_over = fetcher, admission, hand_over
         self.placement = on_processor(config)
         self._store = ModelStore(config.store)
+        self.integrity = IntegrityService(
+            log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
+        )
         self.supervisor: EngineSupervisor | None = None
         self._election: ElectionService | None = None
         self._progress = LoadingLog(log)
@@ -201,6 +205,7 @@ class ServingService:
         async with trio.open_nursery() as nursery:
             served = (await self._find()).within(self._config.context)
             self.placement, self.served.local = await place(self._config, served, self.placement), served
+            nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._keep_starting_text, nursery, served)
             if self._config.layers is None:  # the election may make this node a mere entry, which is ready at once
                 await self._found.wait()
@@ -209,6 +214,11 @@ class ServingService:
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
         """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
+        try:
+            await self.integrity.check_small_files()
+        except MeshdError as error:  # a neighbour may yet come
+            self._failed(error)
+            return False
         try:
             if served.folder is None:
                 self.served.text = HashText(GrammarCompiler(nursery, log_worker_line))
@@ -330,7 +340,15 @@ class ServingService:
         spec, settings, assignment = served.spec, election_settings(self._config, served), self.assignment
         pulls = not self._config.offline and (assignment is None or assignment.pull)
         weights = Weights(self._fetcher, self._pull if pulls else None)
-        self._loader = StageLoader(self._config, served, self.placement, workers, weights=weights, roster=self._roster)
+        self._loader = StageLoader(
+            self._config,
+            served,
+            self.placement,
+            workers,
+            weights=weights,
+            integrity=self.integrity,
+            roster=self._roster,
+        )
         self._loader.kv_bytes = assignment.kv_bytes if assignment else None
         generation = self.supervisor.generation if self.supervisor else 0
         load = partial(self._load, self._admission.proving(self._loader))

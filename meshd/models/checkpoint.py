@@ -10,7 +10,6 @@ Offsets and sizes are bytes, offsets from the start of the file. Errors: ModelRe
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import json
 import re
@@ -22,9 +21,11 @@ from typing import Any, Final, TypeGuard
 
 from meshd import user_text
 from meshd.errors import ModelRefused
+from meshd.models.files import ROTTEN
 
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
+QSPEC_FILE: Final = "qspec.safetensors"
 
 DTYPE_BYTES: Final[Mapping[str, int]] = {
     **dict.fromkeys(("BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2"), 1),
@@ -41,9 +42,8 @@ DIMENSIONS_CAP: Final = 8
 FILES_CAP: Final = 4096
 
 _SHARD: Final = re.compile(r"(.+?)[-_.]([0-9]+)[-_]of[-_]([0-9]+)\.safetensors\Z")
-_NO_WEIGHTS: Final = ("qspec.safetensors", "adapter_model.safetensors")
+_NO_WEIGHTS: Final = (QSPEC_FILE, "adapter_model.safetensors")
 _INSIDE_LAYER: Final = re.compile(r"\.([0-9]{1,6})\.")
-_ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}\Z")
 
 
@@ -169,7 +169,7 @@ def _header_of(path: Path, damaged: dict[str, str]) -> dict[str, TensorInfo] | N
     except ModelRefused as error:
         damaged[path.name] = error.message
     except OSError as error:
-        if error.errno not in _ROTTEN:
+        if error.errno not in ROTTEN:
             raise
         damaged[path.name] = f"{path} cannot be read: {error.strerror}"
     return None

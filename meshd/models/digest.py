@@ -1,25 +1,24 @@
-"""Tensor hashing: a SHA-256 cache, building a folder's manifest, and verifying a shard against it.
+"""Tensor hashing: building a folder's manifest, and checking what is stored against it.
 
-`meshd.models.manifest` defines the model's identity. A node verifies only its own layers, since it may hold no others. Blocks
-while reading uncached weights, so call it in a thread. Errors: ModelRefused naming file and tensor.
+`meshd.models.manifest` defines the model's identity. No hash is remembered from one check to the next: a worn card changes bytes
+and leaves size and date as they were. A core with SHA instructions hashes more than 1 GB a second. Blocking, so call it in a
+thread. Errors: ModelRefused naming file and tensor; OSError for a file that cannot be opened.
 """
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import json
-import os
-import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from io import RawIOBase
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from meshd import device
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorInfo, read_header
-from meshd.models.files import Progress
+from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untrusted, read_capped
+from meshd.models.files import Progress, unless_rotten
 from meshd.models.manifest import (
     Manifest,
     TensorRecord,
@@ -31,115 +30,51 @@ from meshd.models.manifest import (
 from meshd.models.spec import open_folder, read_spec
 from meshd.vocabulary import LayerRange
 
-# --- hashes of tensors ------------------------------------------------------------------------------------------------
-# The cache key is a file's device, inode, size and mtime in nanoseconds. That is safe because stored models are never rewritten
-# in place. Hashing runs at about 1 GB/s. An unreadable or unwritable cache only costs time; an unreadable model file raises
-# OSError.
-
 _CHUNK_BYTES: Final = 1 << 20
-_FILES_CAP: Final = 512
+_MOST_THREADS: Final = 4  # more would outrun most disks
 
 
-class TensorHashes:
-    """Hashes of tensors under one root, cached in ``cache_file``."""
-
-    def __init__(self, cache_file: Path) -> None:
-        self._cache_file = cache_file
-        self._lock = threading.Lock()
-        self._known: dict[str, dict[str, str]] | None = None
-
-    def of(
-        self, folder: Path, tensors: Iterable[TensorInfo], read_bytes: Callable[[int], None] | None = None
-    ) -> dict[str, str]:
-        """``name -> sha256`` of ``tensors``. ``read_bytes`` receives the size of each finished tensor."""
-        by_file: dict[str, list[TensorInfo]] = {}
-        for tensor in tensors:
-            by_file.setdefault(tensor.file, []).append(tensor)
-        found: dict[str, str] = {}
-        for name, wanted in sorted(by_file.items()):
-            with (folder / name).open("rb", buffering=0) as file:
-                identity = _identity(file.fileno())
-                hashes = self._lookup(identity)
-                news: dict[str, str] = {}
-                for tensor in sorted(wanted, key=lambda item: item.start):
-                    key = f"{tensor.start}:{tensor.end}"
-                    value = hashes.get(key)
-                    if value is None:
-                        value = news[key] = _hash(file, tensor.start, tensor.end)
-                    found[tensor.name] = value
-                    if read_bytes is not None:
-                        read_bytes(tensor.size_bytes)
-                if news and _identity(file.fileno()) == identity:
-                    self._remember({identity: news})
-        return found
-
-    def remember(self, folder: Path, hashes: Mapping[str, str]) -> None:
-        """Cache the tensor hashes computed while a folder was written."""
-        news: dict[str, dict[str, str]] = {}
-        for path in folder.glob("*.safetensors"):
-            with path.open("rb") as file:
-                places = {f"{tensor.start}:{tensor.end}": hashes[tensor.name] for tensor in read_header(path)}
-                news[_identity(file.fileno())] = places
-        self._remember(news)
-
-    def _lookup(self, identity: str) -> dict[str, str]:
-        with self._lock:
-            return dict(self._load().get(identity, {}))
-
-    def _remember(self, news: Mapping[str, dict[str, str]]) -> None:
-        """``news``: hashes by the identity of their file."""
-        with self._lock:
-            self._known = None  # another process may have written since
-            known = self._load()
-            for identity, hashes in news.items():
-                known[identity] = {**known.pop(identity, {}), **hashes}  # moved to the end: the newest are kept
-            while len(known) > _FILES_CAP:
-                del known[next(iter(known))]
-            with contextlib.suppress(OSError):
-                draft = self._cache_file.with_name(f"{self._cache_file.name}.{os.getpid()}.{threading.get_ident()}")
-                draft.write_bytes(json.dumps(known).encode())
-                draft.replace(self._cache_file)
-
-    def _load(self) -> dict[str, dict[str, str]]:
-        if self._known is None:
-            self._known = {}
-            with contextlib.suppress(OSError, ValueError):
-                document = json.loads(self._cache_file.read_bytes())
-                if isinstance(document, dict) and all(isinstance(item, dict) for item in document.values()):
-                    self._known = document
-        return self._known
+def hash_tensors(
+    folder: Path, tensors: Iterable[TensorInfo], progress: Progress | None = None, stage: str = "verify"
+) -> dict[str, str]:
+    """``name -> SHA-256``, read in the order of the files. A tensor that the disk cannot read any more gets ""."""
+    ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
+    total, done, found = sum(tensor.size_bytes for tensor in ordered), 0, {}
+    pool = ThreadPoolExecutor(max(1, min(device.cores(), _MOST_THREADS)))
+    try:
+        for tensor, sha256 in zip(ordered, pool.map(partial(hash_tensor, folder), ordered), strict=True):
+            found[tensor.name] = sha256
+            done += tensor.size_bytes
+            if progress is not None:
+                progress(stage, done, total)
+    finally:
+        pool.shutdown(cancel_futures=True)
+    return found
 
 
-def _identity(descriptor: int) -> str:
-    status = os.fstat(descriptor)
-    return f"{status.st_dev}:{status.st_ino}:{status.st_size}:{status.st_mtime_ns}"
-
-
-def _hash(file: RawIOBase, start: int, end: int) -> str:
-    total = hashlib.sha256()
-    buffer = memoryview(bytearray(_CHUNK_BYTES))
-    file.seek(start)
-    position = start
-    while position < end:
-        got = file.readinto(buffer[: end - position])
-        if not got:
-            raise OSError(f"the file ends at byte {position}, a tensor at {end}")
-        total.update(buffer[:got])
-        position += got
-    return total.hexdigest()
-
-
-# --- manifests --------------------------------------------------------------------------------------------------------
+def hash_tensor(folder: Path, tensor: TensorInfo) -> str:
+    """One tensor's SHA-256; "" if the disk cannot read it any more."""
+    total, left = hashlib.sha256(), tensor.size_bytes
+    buffer = memoryview(bytearray(min(left, _CHUNK_BYTES)))
+    with unless_rotten(), (folder / tensor.file).open("rb", buffering=0) as file:
+        file.seek(tensor.start)
+        while left and (got := file.readinto(buffer[:left])):
+            total.update(buffer[:got])
+            left -= got
+    return "" if left else total.hexdigest()
 
 
 def make_manifest(
-    path: Path, name: str, source: str, hashes: TensorHashes, progress: Progress | None = None
+    path: Path, name: str, source: str, progress: Progress | None = None, hashes: Mapping[str, str] | None = None
 ) -> Manifest:
-    """The manifest of the folder at ``path``. Tensors of missing files are recorded without a hash."""
+    """The manifest of the folder at ``path``. ``hashes``: those that were computed while it was written. Tensors of missing files
+    are recorded without a hash."""
     folder = open_folder(path)
     checkpoint = folder.checkpoint
     checkpoint.refuse_damaged()
-    found = hashes.of(path, checkpoint.tensors.values(), _counter("hash", checkpoint.tensors.values(), progress))
+    found = hashes or hash_tensors(path, checkpoint.tensors.values(), progress, "hash")
+    if unread := [tensor for tensor, sha256 in found.items() if not sha256]:
+        raise ModelRefused(f"{path}: the disk cannot read tensor {unread[0]!r}")
     records = {
         tensor.name: TensorRecord(tensor.file, tensor.dtype, tensor.shape, found[tensor.name])
         for tensor in checkpoint.tensors.values()
@@ -156,23 +91,36 @@ def make_manifest(
     )
 
 
-def verify_shard(
-    path: Path, layers: LayerRange, hashes: TensorHashes, progress: Progress | None = None
-) -> tuple[TensorInfo, ...]:
-    """Verify config, tokenizer and the tensors of ``layers`` against the manifest. Returns the tensors' headers."""
+def verify_small_files(path: Path) -> Manifest:
+    """Verify config and tokenizer against the manifest, and return that."""
     manifest = read_manifest(path)
-    folder = open_folder(path)
-    if config_sha256(folder.config) != manifest.config_sha256:
+    config = parse_json_untrusted(read_capped(path / "config.json", JSON_CAP_BYTES), "config.json")
+    if config_sha256(config) != manifest.config_sha256:
         raise ModelRefused(f"{path}: config.json is not the one of the manifest; pull the model again")
     if tokenizer_sha256(path) != manifest.tokenizer_sha256:
-        raise ModelRefused(f"{path}: the tokenizer files are not those of the manifest; pull the model again")
-    tensors = folder.tensors_of(layers)
+        raise ModelRefused(
+            f"{path}: the tokenizer files or the chat template are not those of the manifest; pull the model again"
+        )
+    return manifest
+
+
+def damaged_tensors(
+    path: Path, manifest: Manifest, tensors: Collection[TensorInfo], progress: Progress | None = None
+) -> list[str]:
+    """The names of those ``tensors`` whose bytes are not the manifest's."""
     for tensor in tensors:
         _check_shape(tensor, manifest)
-    found = hashes.of(path, tensors, _counter("verify", tensors, progress))
-    for tensor in tensors:
-        if found[tensor.name] != manifest.tensors[tensor.name].sha256:
-            raise ModelRefused(f"{tensor.file}: tensor {tensor.name!r} is damaged; pull the model again")
+    found = hash_tensors(path, tensors, progress)
+    return [name for name, sha256 in found.items() if sha256 != manifest.tensors[name].sha256]
+
+
+def verify_shard(path: Path, layers: LayerRange, progress: Progress | None = None) -> tuple[TensorInfo, ...]:
+    """Verify config, tokenizer and the tensors of ``layers`` against the manifest. Returns the tensors' headers."""
+    manifest = verify_small_files(path)
+    folder = open_folder(path)
+    tensors = folder.tensors_of(layers)
+    for name in damaged_tensors(path, manifest, tensors, progress):
+        raise ModelRefused(f"{folder.checkpoint.tensors[name].file}: tensor {name!r} is damaged; pull the model again")
     return tensors
 
 
@@ -187,18 +135,3 @@ def _check_shape(tensor: TensorInfo, manifest: Manifest) -> None:
             f"{tensor.file}: tensor {tensor.name!r} is {tensor.dtype} {list(tensor.shape)}, "
             f"the manifest says {record.dtype} {list(record.shape)}"
         )
-
-
-def _counter(stage: str, tensors: Iterable[TensorInfo], progress: Progress | None) -> Callable[[int], None] | None:
-    """A running total for ``progress``."""
-    if progress is None:
-        return None
-    total = sum(tensor.size_bytes for tensor in tensors)
-    done = 0
-
-    def add(size: int) -> None:
-        nonlocal done
-        done += size
-        progress(stage, done, total)
-
-    return add

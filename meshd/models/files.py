@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,6 +17,8 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import StateError, StoreFull
+
+ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
 
 
 @contextlib.contextmanager
@@ -33,6 +36,23 @@ def disk_errors(root: Path) -> Iterator[None]:
             f"{where} cannot be used ({error.strerror or error}): if its disk is failing, keep the models on another one"
             " (MESHD_STATE_DIR)"
         ) from error
+
+
+@contextlib.contextmanager
+def unless_rotten() -> Iterator[None]:
+    """Leave the block quietly if the disk cannot read a file's bytes any more. Other errors say nothing about the file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in ROTTEN:
+            raise
+
+
+def forget_cached(path: Path, start: int = 0, length: int = 0) -> None:
+    """Have the next read come from the disk, where the system allows it. Pages that a process has mapped stay."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), start, length, os.POSIX_FADV_DONTNEED)
 
 
 # --- locks ------------------------------------------------------------------------------------------------------------

@@ -21,19 +21,29 @@ from typing import Final
 
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
-from meshd.errors import ModelRefused, StoreFull
-from meshd.models.checkpoint import INDEX_FILE, JSON_CAP_BYTES, SINGLE_FILE, read_capped, refuse_not_finite, write_index
-from meshd.models.digest import make_manifest, verify_shard
+from meshd.errors import MeshdError, ModelRefused, StoreFull
+from meshd.models import backup, repair_log
+from meshd.models.checkpoint import (
+    INDEX_FILE,
+    JSON_CAP_BYTES,
+    QSPEC_FILE,
+    SINGLE_FILE,
+    read_capped,
+    refuse_not_finite,
+    write_index,
+)
+from meshd.models.digest import damaged_tensors, make_manifest, verify_small_files
 from meshd.models.files import Progress, disk_errors
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_tensors import HubGguf, choose_gguf, fetch_layers, find_places, gguf_models, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, read_manifest, write_manifest
+from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
 from meshd.models.sources import Source, fingerprint, recognise
 from meshd.models.spec import open_folder, read_spec
-from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel, second_name
+from meshd.models.store import ModelStore, StoredModel, second_name
 from meshd.models.tokenizer_json import (
     SENTENCEPIECE_FILE,
     from_sentencepiece,
@@ -68,7 +78,7 @@ def pull(
     accept: Accept | None = None,
     reuse: bool = False,
 ) -> StoredModel:
-    """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, which is quick.
+    """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, and repaired.
 
     ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
     instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
@@ -84,10 +94,10 @@ def pull(
         if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
             source = _with_tag(source, repository, warn)
             held, source = _held(source, store)
-        if held is not None and not _intact(store, held, layers, tell):
+        if held is not None and not _intact(held, layers, endpoint, tell, warn):
             lacking, held = held, None
             if repository is not None:
-                held = _completed(source, repository, store, lacking, layers=layers, tell=tell)
+                held = _completed(source, repository, store, lacking, layers=layers, tell=tell, warn=warn)
         if held is None:
             if accept is not None:
                 accept(source.kind == "gguf" or bool(source.tag), _weight_bytes(source, repository))
@@ -134,10 +144,10 @@ def _whole(
 ) -> StoredModel:
     """Pull the whole model from its source."""
     with store.new_folder() as folder, disk_errors(store.root):
-        _fill(source, repository, store, folder, tell=tell, warn=warn)
+        hashes = _fill(source, repository, store, folder, tell=tell, warn=warn)
         if repository is not None:
             source = replace(source, revision=repository.commit)
-        _finish(source, store, folder, tell, record)
+        _finish(source, folder, hashes, tell, record)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(_PACKAGED):
             return store.install(folder, source.name)
@@ -156,6 +166,7 @@ def _completed(
     *,
     layers: LayerRange | None,
     tell: Progress,
+    warn: Callable[[str], None],
 ) -> StoredModel | None:
     """Complete ``layers`` of a stored model. Returns None if it must be pulled again."""
     wanted = layers or held.spec.whole
@@ -178,7 +189,7 @@ def _completed(
         if layers is not None:
             raise
         return None
-    return held if _intact(store, held, wanted, tell) else None
+    return held if _intact(held, wanted, source.endpoint, tell, warn) else None
 
 
 def _repository(source: Source, store: ModelStore, warn: Callable[[str], None]) -> HubRepository:
@@ -203,8 +214,8 @@ def _fill(
     *,
     tell: Progress,
     warn: Callable[[str], None],
-) -> None:
-    """Put the model's files into ``folder``."""
+) -> Mapping[str, str]:
+    """Put the model's files into ``folder``. Returns the tensors' hashes, if writing them gave these."""
 
     def reserve(total: int, _largest: int) -> bool:
         store.require_room(total)
@@ -232,8 +243,7 @@ def _fill(
         for path in repository.fetch(weights, tell):
             _link(path, folder / path.name)
         _settle_weights(folder)
-    if hashes:
-        store.hashes.remember(folder, hashes)
+    return hashes
 
 
 @dataclass(slots=True)
@@ -328,9 +338,10 @@ def _as_utf8(folder: Path) -> None:
                 path.write_bytes(plain)
 
 
-def _finish(source: Source, store: ModelStore, folder: Path, tell: Progress, record: Record | None) -> None:
+def _finish(source: Source, folder: Path, hashes: Mapping[str, str], tell: Progress, record: Record | None) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
-    manifest = make_manifest(folder, source.name, f"{source.kind}:{Path(source.place).name}", store.hashes, tell)
+    manifest = make_manifest(folder, source.name, f"{source.kind}:{Path(source.place).name}", tell, hashes)
+    remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
     write_manifest(folder, replace(manifest, revision=revision))
     opened = open_folder(folder)
@@ -345,17 +356,25 @@ def _finish(source: Source, store: ModelStore, folder: Path, tell: Progress, rec
     refuse_not_finite(folder, tensors, add)
     if manifest.missing_files:
         return
-    verify_shard(folder, manifest.spec.whole, store.hashes)
+    opened.tensors_of(manifest.spec.whole)
     if record is not None:
         tell("qspec", 0, 0)
         record(folder)
 
 
-def _intact(store: ModelStore, model: StoredModel, layers: LayerRange | None, tell: Progress) -> bool:
-    """True if every tensor of ``layers`` (None: all) is present and matches the manifest."""
+def _intact(
+    model: StoredModel, layers: LayerRange | None, endpoint: str | None, tell: Progress, warn: Callable[[str], None]
+) -> bool:
+    """True if every tensor of ``layers`` (None: all) is present and matches the manifest, if need be after a repair."""
     try:
-        verify_shard(model.path, layers or model.spec.whole, store.hashes, tell)
-    except (ModelRefused, OSError):
+        for entry in backup.restore(model.path):
+            warn(entry.text(model.name))
+        manifest, tensors = verify_small_files(model.path), model.open().tensors_of(layers or model.spec.whole)
+        if damaged := damaged_tensors(model.path, manifest, tensors, tell):
+            repair_log.append(model.path, "damaged", damaged)
+            repair_from_source(model.path, damaged, endpoint=endpoint)
+            warn(repair_log.append(model.path, "repaired", damaged, "its source").text(model.name))
+    except (MeshdError, OSError):
         return False
     return True
 

@@ -12,7 +12,6 @@ ModelRefused naming the tensor, StoreFull, StateError.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import os
 import shutil
@@ -23,10 +22,12 @@ from typing import Any, Final
 
 from meshd import system
 from meshd.errors import ModelRefused
+from meshd.models import backup
 from meshd.models.checkpoint import (
     DTYPE_BYTES,
     INDEX_FILE,
     JSON_CAP_BYTES,
+    QSPEC_FILE,
     SINGLE_FILE,
     TensorInfo,
     encode_header,
@@ -34,6 +35,7 @@ from meshd.models.checkpoint import (
     parse_json_untrusted,
     read_capped,
 )
+from meshd.models.digest import hash_tensor, hash_tensors
 from meshd.models.files import disk_errors
 from meshd.models.manifest import (
     MANIFEST_FILE,
@@ -41,10 +43,11 @@ from meshd.models.manifest import (
     Manifest,
     config_sha256,
     parse_manifest_untrusted,
+    read_manifest,
     tokenizer_sha256,
 )
-from meshd.models.spec import Anatomy, dissect, refuse_unsafe
-from meshd.models.store import QSPEC_FILE, ModelStore, StoredModel
+from meshd.models.spec import Anatomy, dissect, open_folder, refuse_unsafe
+from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES, QSPEC_FILE)
@@ -115,8 +118,7 @@ class IncomingShard:
                 self._note(_NOTE_EVERY_BYTES)
                 return False
             file.flush()
-            file.seek(tensor.start)
-            right = _sha256(file, tensor.size_bytes) == self.manifest.tensors[name].sha256
+            right = hash_tensor(self._folder, tensor) == self.manifest.tensors[name].sha256
             if not right:
                 del self._have[name]
             self._note(0)
@@ -141,7 +143,7 @@ class IncomingShard:
         self._prove(files)
         stored = self._stored()
         if stored is not None:
-            with disk_errors(self._store.root):
+            with disk_errors(self._store.root), backup.changing(stored.path):
                 self._add(files, stored.path, present)
             self._forget(files)
             return stored
@@ -156,6 +158,23 @@ class IncomingShard:
         self._forget(files)
         return model
 
+    def restore_companions(self, folder: Path) -> list[str]:
+        """Replace the files that the digest covers in the installed model, where they differ. Returns their names."""
+        names = []
+        with disk_errors(self._store.root), backup.changing(folder):
+            for name in ("config.json", *TOKENIZER_FILES):
+                ours, theirs = (
+                    path.read_bytes() if path.is_file() else None for path in (folder / name, self._folder / name)
+                )
+                if ours != theirs:
+                    names.append(name)
+                    if theirs is None:
+                        (folder / name).unlink()
+                    else:
+                        _replace(folder / name, theirs, lasting=True)
+        self._forget(())
+        return names
+
     def _add(self, files: list[str], folder: Path, present: Mapping[str, str]) -> None:
         """Move finished files into an installed model, flushing each before its rename."""
         for file in files:
@@ -165,10 +184,10 @@ class IncomingShard:
         system.flush(folder)
 
     def _prove(self, files: list[str]) -> None:
-        """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes. The store caches the hashes."""
+        """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes."""
         tensors = [tensor for tensor in self._tensors.values() if tensor.file in files]
         with disk_errors(self._store.root):
-            found = self._store.hashes.of(self._folder, tensors)
+            found = hash_tensors(self._folder, tensors)
         wrong = [name for name, sha256 in found.items() if sha256 != self.manifest.tensors[name].sha256]
         for name in wrong:
             del self._have[name]
@@ -259,6 +278,40 @@ class IncomingShard:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
+class TensorRepair:
+    """Takes the place of an `IncomingShard` where the tensors ``names`` of an installed model are damaged.
+
+    They are written over where they lie: a checkpoint of one file keeps its sound tensors, and no room is needed. An interrupted
+    repair leaves a tensor as damaged as it was.
+    """
+
+    def __init__(self, folder: Path, names: Iterable[str]) -> None:
+        self._folder = folder
+        with disk_errors(folder):
+            self.manifest = read_manifest(folder)
+            self._tensors = {tensor.name: tensor for tensor in open_folder(folder).checkpoint.need(names)}
+
+    def wanted(self) -> list[WantedTensor]:
+        """The damaged tensors, each from its beginning."""
+        return [WantedTensor(tensor.name, tensor.size_bytes, 0) for tensor in self._tensors.values()]
+
+    def write(self, name: str, offset: int, data: bytes) -> bool:
+        """As `IncomingShard.write`."""
+        tensor = self._tensors[name]
+        if offset + len(data) > tensor.size_bytes:
+            raise ModelRefused(f"tensor {name!r} came with more than its {tensor.size_bytes} bytes")
+        with disk_errors(self._folder):
+            with (self._folder / tensor.file).open("r+b") as file:
+                file.seek(tensor.start + offset)
+                file.write(data)
+            if offset + len(data) < tensor.size_bytes:
+                return False
+            system.flush(self._folder / tensor.file)
+            if hash_tensor(self._folder, tensor) != self.manifest.tensors[name].sha256:
+                raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
+        return True
+
+
 def read_part(folder: Path, tensor: TensorInfo, offset: int, length: int) -> bytes:
     """Sender side: bytes ``[offset, offset + length)`` of a stored tensor, fewer at its end."""
     with (folder / tensor.file).open("rb") as file:
@@ -301,17 +354,6 @@ def _form(name: str, manifest: Manifest) -> tuple[str, tuple[int, ...], int]:
     for length in record.shape:
         size *= length
     return record.dtype, record.shape, size
-
-
-def _sha256(file: Any, size: int) -> str:
-    total = hashlib.sha256()
-    while size:
-        chunk = file.read(min(1 << 20, size))
-        if not chunk:
-            break
-        total.update(chunk)
-        size -= len(chunk)
-    return total.hexdigest()
 
 
 def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:

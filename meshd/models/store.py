@@ -3,17 +3,16 @@
 Layout under the root (``<state-dir>/models``)::
 
     registry.json      name -> folder
-    m-<digest>/        one installed model, never changed after its rename into place
+    m-<digest>/        one installed model, with its backup (`backup.py`) and its repair log (`repair_log.py`)
     new-PID-*, old-PID-*  folders on their way in or out; a sweep removes what crashed processes left
     served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
     partial/<hash>/    what a broken pull has so far
     imported-<hash>    the digest that some local files gave (a cache)
-    hashes.json        tensor hashes (a cache)
     *.lock             held while the registry changes, or while a source is pulled
 
-Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed files never change;
-removal unlinks them, so a worker's mapping stays valid. Blocking, standard library only. Errors: ModelNotFound, ModelRefused,
-StoreFull, StateError.
+Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by
+a repair; removal unlinks them, so a worker's mapping stays valid. Blocking, standard library only. Errors: ModelNotFound,
+ModelRefused, StoreFull, StateError.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from typing import Any, Final
 
 from meshd import system
 from meshd.dtypes import GGUF, SAFETENSORS
-from meshd.errors import ModelNotFound, ModelRefused, StateError, StoreFull
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
-from meshd.models.digest import TensorHashes
+from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StateError, StoreFull
+from meshd.models import backup
+from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.hash_model import HashModel
@@ -42,7 +41,6 @@ from meshd.models.names import find_model, nearest_model, without_host
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
 
-QSPEC_FILE: Final = "qspec.safetensors"
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
 
 
@@ -112,7 +110,6 @@ class ModelStore:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.hashes = TensorHashes(root / "hashes.json")
 
     @classmethod
     def under(cls, state_dir: Path) -> ModelStore:
@@ -126,6 +123,10 @@ class ModelStore:
     def digests(self) -> dict[str, str]:
         """The digest that each name means. Quick: it reads no manifest."""
         return {name: folder.removeprefix("m-") for name, folder in self._registry().items()}
+
+    def folder_of(self, name: str) -> Path:
+        """The folder of one of `names`, readable or not."""
+        return self.root / self._registry()[name]
 
     def models(self) -> list[StoredModel]:
         """Everything installed and readable, by name."""
@@ -161,6 +162,8 @@ class ModelStore:
         base, _, dtype = name.partition("@")
         if dtype and dtype.lower() not in SAFETENSORS:
             raise ModelNotFound(f"no model {name!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}")
+        if (meant := self.name_of(base)) in self._registry() and self._read(meant) is None:
+            raise ModelNotFound(f"{meant} cannot be read from {self.root}: 'meshd verify {meant}' says why")
         hint = nearest_model(base, self._registry()) or f": 'meshd pull {base}' fetches it"
         raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
 
@@ -226,13 +229,14 @@ class ModelStore:
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
         manifest = read_manifest(folder)
         target = self.root / f"m-{manifest.spec.digest}"
+        _keep_qspec(target, folder)
+        backup.back_up(folder)
         for entry in (*folder.iterdir(), folder):
             system.flush(entry)
         with self._changing():
             registry = self._registry()
             former = registry.get(name)
             if target.exists():
-                _keep_qspec(target, folder)
                 self._replace(target, folder)
             else:
                 folder.rename(target)
@@ -270,7 +274,7 @@ class ModelStore:
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
         """Add a newly recorded qspec to an installed model, by atomic rename."""
-        with disk_errors(self.root):
+        with disk_errors(self.root), backup.changing(model.path):
             draft = model.path / f".{QSPEC_FILE}.{os.getpid()}"
             shutil.copyfile(qspec, draft)
             system.flush(draft)
@@ -338,8 +342,10 @@ class ModelStore:
             return None
         path = self.root / folder
         try:
+            if backup.differs(path, (MANIFEST_FILE, "config.json")):  # the digest covers neither of them wholly
+                backup.restore(path)
             manifest = read_manifest(path)
-        except (ModelRefused, OSError):
+        except (MeshdError, OSError):
             return None
         return StoredModel(name, path, replace(manifest.spec, name=name), manifest)
 
@@ -357,7 +363,7 @@ class ModelStore:
         except OSError as error:
             raise StateError(f"the model registry {self.root / 'registry.json'} cannot be read: {error}") from error
         entries = document.get("models") if isinstance(document, dict) else None
-        if not isinstance(entries, dict):
+        if not isinstance(entries, dict) or document.get("sha256", _checksum(entries)) != _checksum(entries):
             return None
         return {name: folder for name, folder in entries.items() if _is_entry(name, folder)}
 
@@ -375,7 +381,8 @@ class ModelStore:
     def _write_registry(self, registry: dict[str, str]) -> None:
         draft = self.root / f"registry.json.{os.getpid()}"
         with disk_errors(self.root):
-            draft.write_bytes(json.dumps({"format": 1, "models": registry}, indent=1, sort_keys=True).encode())
+            document = {"format": 1, "models": registry, "sha256": _checksum(registry)}
+            draft.write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
             system.flush(draft)
             system.replace(draft, self.root / "registry.json")
             system.flush(self.root)
@@ -418,6 +425,11 @@ def second_name(name: str, digest: str) -> str:
     return f"{name[:180]}-{digest[:8]}"
 
 
+def _checksum(registry: dict[str, str]) -> str:
+    """Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none."""
+    return hashlib.sha256(json.dumps(registry, sort_keys=True).encode()).hexdigest()
+
+
 def _set_aside(registry: dict[str, str], name: str) -> str | None:
     """Move an entry, if there is one, to its second name, and return that."""
     folder = registry.pop(name, None)
@@ -430,10 +442,8 @@ def _set_aside(registry: dict[str, str], name: str) -> str | None:
 
 def _keep_qspec(old: Path, new: Path) -> None:
     """Carry the old copy's qspec over; it is still valid because the digest is the same."""
-    if (old / QSPEC_FILE).is_file() and not (new / QSPEC_FILE).exists():
+    if (old / QSPEC_FILE).is_file() and not (new / QSPEC_FILE).exists() and not backup.differs(old, [QSPEC_FILE]):
         shutil.copyfile(old / QSPEC_FILE, new / QSPEC_FILE)
-        system.flush(new / QSPEC_FILE)
-        system.flush(new)
 
 
 def _disk_bytes(folder: Path) -> int:

@@ -5,15 +5,16 @@ tensors from several neighbours at once. Each tensor is verified by its SHA-256 
 digest. Only the qspec is trusted, as it cannot be verified.
 
 Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
-skipped until its daemon restarts (its disk may have been replaced).
+skipped for a minute, in which it repairs its copy, or until its daemon restarts.
 
 Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError, LinkLost.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -23,12 +24,14 @@ from meshd.directory import Directory, Member, Roster
 from meshd.errors import BadFrame, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.links.interface import Links, Message, Stream
+from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.manifest import GGUF_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
-from meshd.models.shard import IncomingShard, companions_of
-from meshd.models.store import QSPEC_FILE, LocalModel, ModelStore, StoredModel, second_name
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of
+from meshd.models.spec import dissect
+from meshd.models.store import LocalModel, ModelStore, StoredModel, second_name
 from meshd.sharing.messages import (
     FilePiece,
     FileRequest,
@@ -40,6 +43,7 @@ from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
 NEIGHBOURS: Final = 4  # asked at once
 OFFER_S: Final = 10.0
+BARRED_S: Final = 60.0
 
 Progress = Callable[[float], None]
 
@@ -60,6 +64,7 @@ class Fetcher:
         self._roster, self._log, self._links, self._store = roster, log, links, store
         self._one_at_a_time = trio.Lock()
         self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
+        self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
 
     async def meet(self, digest: str) -> LocalModel:
@@ -83,13 +88,21 @@ class Fetcher:
             shard, chosen = await self._begin(digest, found)
             wanted = await trio.to_thread.run_sync(shard.wanted, layers)
             await trio.to_thread.run_sync(shard.require_room, layers)
-            sources = [PeerSource(f.node, frozenset(_names(shard, f.offer.held))) for f in found]
-            transfer = Transfer(shard, wanted, self._base(chosen), self._links, progress=progress, on_liar=self._bar)
-            try:
-                await transfer.run(sources)
-            finally:
-                self.received_bytes += transfer.received_bytes
+            await self._transfer(shard, wanted, found, progress)
             return await self._install(shard, chosen, digest, layers)
+
+    async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
+        """Write the damaged tensors ``names`` of the model in ``folder`` again."""
+        async with self._one_at_a_time:
+            found = await self._proven(digest, await self._offers(digest), most=2 * NEIGHBOURS)
+            repair = await trio.to_thread.run_sync(TensorRepair, folder, names)
+            await self._transfer(repair, repair.wanted(), found, lambda _share: None)
+
+    async def repair_small_files(self, digest: str, folder: Path) -> list[str]:
+        """Replace what is damaged of config, tokenizer and template of the model in ``folder``. Returns the files' names."""
+        async with self._one_at_a_time:
+            shard, _ = await self._begin_with_theirs(digest, await self._proven(digest, await self._offers(digest)))
+            return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def qspec(self, digest: str) -> None:
         """Fetch the qspec of a model that is in the store without one."""
@@ -113,6 +126,7 @@ class Fetcher:
 
     async def _offers(self, digest: str) -> list[tuple[NodeId, ShareOffer]]:
         """Return the nearest neighbours' offers. Raises ModelNotFound if there are none."""
+        self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
         trusted = [m for m in holders(self._roster.directory, digest) if self.barred.get(m.node_id) != m.advert.epoch]
         asked = trusted[: 2 * NEIGHBOURS]
         answers: dict[NodeId, ShareOffer] = {}
@@ -142,7 +156,9 @@ class Fetcher:
             raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
         return [(m.node_id, answers[m.node_id]) for m in asked if m.node_id in answers]
 
-    async def _proven(self, digest: str, offers: list[tuple[NodeId, ShareOffer]]) -> list[_Found]:
+    async def _proven(
+        self, digest: str, offers: list[tuple[NodeId, ShareOffer]], most: int = NEIGHBOURS
+    ) -> list[_Found]:
         """The offers whose manifest belongs to ``digest``."""
         found: list[_Found] = []
         for node, offer in offers:
@@ -152,7 +168,7 @@ class Fetcher:
                 self._bar(node, error.message)
             else:
                 found.append(_Found(node, offer, manifest))
-            if len(found) == NEIGHBOURS:
+            if len(found) == most:
                 break
         if not found:
             raise ModelNotFound(f"no neighbour offers a sound manifest of model {digest}")
@@ -161,11 +177,15 @@ class Fetcher:
     # --- downloads ----------------------------------------------------------------------------------------------------
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
-        """The shard with its small files, from the first neighbour whose files match the manifest."""
-        last: MeshdError = ModelNotFound(f"no neighbour gave the files of model {digest}")
+        """The shard with its small files, and the neighbour whose manifest it has."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
-        if stored is not None:
-            return await self._begin_with_own(stored, found[0]), found[0]
+        if stored is None:
+            return await self._begin_with_theirs(digest, found)
+        return await self._begin_with_own(stored, found[0]), found[0]
+
+    async def _begin_with_theirs(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
+        """Start the shard from the small files of the first neighbour whose files match the manifest."""
+        last: MeshdError = ModelNotFound(f"no neighbour gave the files of model {digest}")
         for each in found:
             try:
                 small = {
@@ -194,6 +214,16 @@ class Fetcher:
                 f"the copy of {stored.name} in {stored.path} was changed here ({error.message}): put the file back, or "
                 f"'meshd rm {stored.name.partition('@')[0]}' and fetch it again"
             ) from error
+
+    async def _transfer(
+        self, shard: IncomingShard | TensorRepair, wanted: list[WantedTensor], found: list[_Found], progress: Progress
+    ) -> None:
+        sources = [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
+        transfer = Transfer(shard, wanted, self._base(found[0]), self._links, progress=progress, on_liar=self._bar)
+        try:
+            await transfer.run(sources)
+        finally:
+            self.received_bytes += transfer.received_bytes
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
         """One small file of exactly ``size`` bytes."""
@@ -247,7 +277,7 @@ class Fetcher:
         directory = self._roster.directory
         member = directory.get(node)
         if member is not None:
-            self.barred[node] = member.advert.epoch
+            self.barred[node], self._barred_until[node] = member.advert.epoch, trio.current_time() + BARRED_S
         label = directory.label(node)
         self._log.emit("liar", text=f"{label} gave wrong bytes: {reason}", peer=node, peer_name=label, reason=reason)
 
@@ -289,10 +319,11 @@ def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
     return manifest
 
 
-def _names(shard: IncomingShard, held: tuple[LayerRange, ...]) -> set[str]:
+def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
     """Return the tensors a neighbour has. Ranges beyond the model's end are ignored."""
-    layers = shard.manifest.spec.num_layers
-    return {name for part in held if part.end <= layers for name in shard.names(part)}
+    layers = manifest.spec.num_layers
+    anatomy = dissect(manifest.tensors, layers, manifest.spec.tied)
+    return frozenset(name for part in held if part.end <= layers for name in anatomy.names(part))
 
 
 async def _next(stream: Stream) -> Message | None:

@@ -3,10 +3,13 @@
 Its load is bounded: few concurrent streams, one piece of each in memory, file reads in threads. It serves only what the store's
 manifest lists. A name from the network is looked up and never used as a path. Removing a model fails its open streams. Errors
 reach the neighbour through its stream.
+
+A tensor is hashed while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +19,9 @@ import trio
 from meshd.errors import Busy, ModelNotFound
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Message, Stream
+from meshd.models import backup, repair_log
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
+from meshd.models.digest import hash_tensor
 from meshd.models.manifest import MANIFEST_FILE, format_of
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.store import ModelStore, StoredModel
@@ -53,6 +58,7 @@ class ShareServer:
         self._served = served
         self._places = trio.CapacityLimiter(STREAMS)
         self._shelves: dict[str, _Shelf] = {}
+        self._damaged: set[tuple[str, str]] = set()  # digest and tensor
         self.sent_bytes = 0
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
@@ -96,6 +102,7 @@ class ShareServer:
         model = self._store.by_digest(digest)
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
+        backup.restore(model.path)
         folder = model.open()
         return _Shelf(model, folder.held(), folder.checkpoint.tensors)
 
@@ -112,13 +119,28 @@ class ShareServer:
     async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
         for index, (name, offset) in enumerate(parts):
             tensor = shelf.tensors.get(name)
-            if tensor is None:
+            if tensor is None or name not in shelf.model.manifest.tensors:
                 raise ModelNotFound(f"{shelf.model.name} has no tensor {name[:200]!r} here")
-            at = offset
-            while at < tensor.size_bytes:
-                data = await trio.to_thread.run_sync(_read, shelf.model, tensor, at)
-                await self._give(stream, index, at, data)
-                at += len(data)
+            await self._give_tensor(shelf.model, tensor, offset, stream, index)
+
+    async def _give_tensor(
+        self, model: StoredModel, tensor: TensorInfo, offset: int, stream: Stream, index: int
+    ) -> None:
+        key, sha256 = (model.spec.digest, tensor.name), model.manifest.tensors[tensor.name].sha256
+        if key in self._damaged:
+            if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
+                raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the neighbour's disk")
+            self._damaged.discard(key)
+        at, total = offset, hashlib.sha256()
+        while at < tensor.size_bytes:
+            data = await trio.to_thread.run_sync(_read, model, tensor, at)
+            total.update(data)
+            # A resumed tensor that is refused is asked for again from its beginning.
+            if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
+                self._damaged.add(key)
+                await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
+            await self._give(stream, index, at, data)
+            at += len(data)
 
     async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
         await _send(stream, FilePiece(index, at, data).message())
@@ -140,6 +162,13 @@ def _read(model: StoredModel, tensor: TensorInfo, at: int) -> bytes:
     if not data:
         raise ModelNotFound(f"{tensor.file} of {model.name} is cut off here")
     return data
+
+
+def _hash(model: StoredModel, tensor: TensorInfo) -> str:
+    try:
+        return hash_tensor(model.path, tensor)
+    except OSError as error:
+        raise ModelNotFound(f"{model.name} is no longer here") from error
 
 
 def _offer_of(shelf: _Shelf) -> ShareOffer:

@@ -25,7 +25,7 @@ from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.links.interface import Links, Stream
-from meshd.models.shard import IncomingShard, WantedTensor
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.sharing.messages import (
     PART_TENSORS_CAP,
     FilePiece,
@@ -82,7 +82,7 @@ class Transfer:
 
     def __init__(
         self,
-        shard: IncomingShard,
+        shard: IncomingShard | TensorRepair,
         wanted: Sequence[WantedTensor],
         base: str,
         links: Links,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -73,3 +74,14 @@ def write_model(
         places.update({item.name: name for item in part})
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": places}))
     return folder
+
+
+def flip(path: Path, at: int, bit: int = 0) -> None:
+    """Flip one bit as a worn card does: size and date stay."""
+    before = path.stat()
+    with path.open("r+b") as file:
+        file.seek(at % before.st_size)
+        byte = file.read(1)[0]
+        file.seek(at % before.st_size)
+        file.write(bytes([byte ^ 1 << bit]))
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))

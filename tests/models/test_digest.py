@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import ModelRefused
-from meshd.models.digest import TensorHashes, make_manifest, verify_shard
+from meshd.models.digest import make_manifest, verify_shard
 from meshd.models.manifest import (
     MANIFEST_FILE,
     Manifest,
@@ -17,13 +17,13 @@ from meshd.models.manifest import (
     write_manifest,
 )
 from meshd.vocabulary import LayerRange
-from tests.models.checkpoints import CONFIG, HIDDEN, llama_plans, plan, write_model
+from tests.models.checkpoints import CONFIG, HIDDEN, flip, llama_plans, plan, write_model
 
 WHOLE = LayerRange(0, 4)
 
 
 def manifest_of(folder: Path) -> Manifest:
-    return make_manifest(folder, "m", "test", TensorHashes(folder / "hashes.json"))
+    return make_manifest(folder, "m", "test")
 
 
 def with_manifest(folder: Path) -> Path:
@@ -89,12 +89,11 @@ def test_a_damaged_manifest_is_refused(tmp_path: Path, spoilt: str) -> None:
 
 def test_a_shard_is_checked_by_its_own_tensors(tmp_path: Path) -> None:
     folder = with_manifest(write_model(tmp_path / "m"))
-    hashes = TensorHashes(tmp_path / "hashes.json")
-    assert len(verify_shard(folder, WHOLE, hashes)) == 11
+    assert len(verify_shard(folder, WHOLE)) == 11
     spoil(folder, "model.layers.3.self_attn.q_proj.weight")
-    assert verify_shard(folder, LayerRange(0, 3), hashes)
+    assert verify_shard(folder, LayerRange(0, 3))
     with pytest.raises(ModelRefused, match=r"model\.layers\.3\.self_attn\.q_proj\.weight' is damaged"):
-        verify_shard(folder, LayerRange(2, 4), hashes)
+        verify_shard(folder, LayerRange(2, 4))
 
 
 def test_a_tensor_of_another_shape_is_named(tmp_path: Path) -> None:
@@ -102,9 +101,8 @@ def test_a_tensor_of_another_shape_is_named(tmp_path: Path) -> None:
     plans = [item for item in llama_plans() if item.name != "model.norm.weight"]
     (folder / "model.safetensors").unlink()
     write_model(folder, [*plans, plan("model.norm.weight", (2 * HIDDEN,))])
-    hashes = TensorHashes(tmp_path / "hashes.json")
     with pytest.raises(ModelRefused, match=r"model\.norm\.weight' is BF16 \[16\], the manifest says BF16 \[8\]"):
-        verify_shard(folder, LayerRange(3, 4), hashes)
+        verify_shard(folder, LayerRange(3, 4))
 
 
 @pytest.mark.parametrize("file", ["config.json", "tokenizer.json"])
@@ -113,40 +111,23 @@ def test_another_config_or_tokenizer_is_noticed(tmp_path: Path, file: str) -> No
     document = json.loads((folder / file).read_text())
     (folder / file).write_text(json.dumps({**document, "added": 1}))
     with pytest.raises(ModelRefused, match="manifest"):
-        verify_shard(folder, WHOLE, TensorHashes(tmp_path / "hashes.json"))
+        verify_shard(folder, WHOLE)
 
 
 def test_a_shard_whose_file_is_missing_is_refused_and_the_other_is_not(tmp_path: Path) -> None:
     folder = with_manifest(write_model(tmp_path / "m", files=4))
     (folder / "model-00003-of-00004.safetensors").unlink()
-    hashes = TensorHashes(tmp_path / "hashes.json")
-    assert verify_shard(folder, LayerRange(0, 2), hashes)
+    assert verify_shard(folder, LayerRange(0, 2))
     with pytest.raises(ModelRefused, match=r"model-00003-of-00004\.safetensors is missing"):
-        verify_shard(folder, LayerRange(2, 4), hashes)
+        verify_shard(folder, LayerRange(2, 4))
 
 
-def test_hashes_are_remembered_until_the_file_changes(tmp_path: Path) -> None:
+def test_a_change_that_keeps_size_and_date_is_noticed(tmp_path: Path) -> None:
     folder = with_manifest(write_model(tmp_path / "m"))
-    cache = tmp_path / "hashes.json"
-    verify_shard(folder, LayerRange(0, 1), TensorHashes(cache))
-    known = json.loads(cache.read_text())
-    (identity,) = known
-    known[identity] = dict.fromkeys(known[identity], "f" * 64)
-    cache.write_text(json.dumps(known))
-    with pytest.raises(ModelRefused, match="damaged"):  # the cache was believed
-        verify_shard(folder, LayerRange(0, 1), TensorHashes(cache))
-    data = (folder / "model.safetensors").read_bytes()
-    (folder / "model.safetensors").unlink()
-    (folder / "model.safetensors").write_bytes(data)
-    assert verify_shard(folder, LayerRange(0, 1), TensorHashes(cache))
-
-
-@pytest.mark.parametrize("content", [b"", b"[]", b'{"a": 1}', b"\xff"])
-def test_a_damaged_cache_costs_only_time(tmp_path: Path, content: bytes) -> None:
-    folder = with_manifest(write_model(tmp_path / "m"))
-    cache = tmp_path / "hashes.json"
-    cache.write_bytes(content)
-    assert verify_shard(folder, WHOLE, TensorHashes(cache))
+    assert verify_shard(folder, WHOLE)
+    flip(folder / "model.safetensors", -1)
+    with pytest.raises(ModelRefused, match="damaged"):
+        verify_shard(folder, WHOLE)
 
 
 def test_another_dtype_is_another_model(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from meshd.cli import run
 from meshd.errors import ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, write_slice
 from meshd.links.interface import Message
+from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import verify_shard
 from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
@@ -56,6 +57,7 @@ def test_it_has_no_other_dtypes_and_its_manifest_is_of_a_new_format(kept: Stored
     assert found.path == kept.path
     document = json.loads((kept.path / MANIFEST_FILE).read_text())
     assert document["format"] == 2
+    (kept.path / BACKUP_FILE).unlink()
     (kept.path / MANIFEST_FILE).write_text(json.dumps(document | {"format": 1}))
     assert store.find("tiny-Q4") is None
 
@@ -166,7 +168,7 @@ def test_layers_come_from_a_neighbour_and_an_older_version_gets_none(kept: Store
             served = await fetcher.meet(kept.spec.digest)
             assert served.spec.dtype == "Q4_0"
             stored = await fetcher.fetch(kept.spec.digest, here)
-            verify_shard(stored.path, here, room.store.hashes)
+            verify_shard(stored.path, here)
             for folder in (kept.path, stored.path):
                 write_slice(folder, here, tmp_path / folder.parent.parent.name / "slice")
             assert (tmp_path / "a/slice").read_bytes() == (tmp_path / "b/slice").read_bytes()

@@ -130,7 +130,7 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
     assert whole.spec.digest == digest_of(hub.folder / "some-Q8_0.gguf", tmp_path / "other")
     device, hub.busy = met(whole, tmp_path / "device"), [("Retry-After", "8")]
     held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(0, 2))
-    assert verify_shard(held.path, LayerRange(0, 2), device.hashes)
+    assert verify_shard(held.path, LayerRange(0, 2))
     assert slept == [7.0, 8.0]
 
 
@@ -209,7 +209,7 @@ def test_only_the_layers_that_are_needed_come(hub: Hub, store: ModelStore, tmp_p
     needed = sum(tensor.size_bytes for tensor in whole.open().tensors_of(here))
     assert [report for report in reports if report[0] == "download"][-1] == ("download", needed, needed)
     assert held.spec == whole.spec
-    assert verify_shard(held.path, here, device.hashes)
+    assert verify_shard(held.path, here)
     assert held.open().held() == (here,)
     again = pull(whole.name, device, endpoint=hub.endpoint, quantised=True)
     assert again.open().held() == (whole.spec.whole,)
@@ -232,7 +232,7 @@ def test_layers_go_on_where_they_broke(
     assert all(earlier < later for earlier, later in pairwise(begins))
     hub.cut = None
     held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(2, 6))
-    assert verify_shard(held.path, LayerRange(2, 6), device.hashes)
+    assert verify_shard(held.path, LayerRange(2, 6))
 
 
 def test_a_split_file_comes_whole_and_by_layers(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
@@ -243,7 +243,7 @@ def test_a_split_file_comes_whole_and_by_layers(hub: Hub, store: ModelStore, tmp
     assert whole.spec.digest == wanted
     device = met(whole, tmp_path / "device")
     held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(1, 5))
-    assert verify_shard(held.path, LayerRange(1, 5), device.hashes)
+    assert verify_shard(held.path, LayerRange(1, 5))
 
 
 def test_bytes_of_another_file_are_refused(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
@@ -266,4 +266,4 @@ def test_layers_of_a_safetensors_checkpoint_come_alone_too(
     device = met(whole, tmp_path / "device")
     held = pull("org/name", device, endpoint=hub.endpoint, layers=LayerRange(1, 3))
     assert held.open().held() == (LayerRange(1, 3),)
-    assert verify_shard(held.path, LayerRange(1, 3), device.hashes)
+    assert verify_shard(held.path, LayerRange(1, 3))

@@ -43,7 +43,7 @@ def test_a_folder_is_copied_checked_and_named_after_itself(tmp_path: Path, store
     held = {entry.name for entry in model.path.iterdir()}
     assert not held & {"pytorch_model.bin", "modeling_x.py", "sub"}
     assert model.qspec.read_bytes() == b"recorded"
-    assert verify_shard(model.path, model.spec.whole, store.hashes)
+    assert verify_shard(model.path, model.spec.whole)
     assert (model.path / "config.json").read_bytes() == (folder / "config.json").read_bytes()
 
 
@@ -70,9 +70,9 @@ def test_a_model_with_a_missing_file_serves_its_other_layers(tmp_path: Path, sto
     model = pull(str(folder), store, record=record)
     assert model.manifest.missing_files == ("model-00003-of-00004.safetensors",)
     assert not model.qspec.exists()
-    assert verify_shard(model.path, LayerRange(0, 2), store.hashes)
+    assert verify_shard(model.path, LayerRange(0, 2))
     with pytest.raises(ModelRefused, match="layer 2"):
-        verify_shard(model.path, LayerRange(2, 4), store.hashes)
+        verify_shard(model.path, LayerRange(2, 4))
 
 
 def test_a_model_with_a_damaged_file_is_not_taken_for_one_that_was_left_out(tmp_path: Path, store: ModelStore) -> None:
@@ -194,7 +194,7 @@ def test_weights_without_an_index_are_found(tmp_path: Path, store: ModelStore) -
         (folder / "model.safetensors").rename(folder / f"{name}.safetensors")
         (folder / "adapter_model.safetensors").write_bytes(b"not of the model")
         assert digest_of(folder, store) == wanted
-        assert verify_shard(store.get(name).path, LayerRange(0, 4), store.hashes)
+        assert verify_shard(store.get(name).path, LayerRange(0, 4))
 
 
 def test_what_is_no_whole_checkpoint_is_refused_by_name(tmp_path: Path, store: ModelStore) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import ModelRefused, StateError
+from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import verify_shard
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
@@ -61,7 +62,7 @@ def test_only_the_layers_asked_for_come(neighbour: StoredModel, store: ModelStor
     assert model.spec == neighbour.spec
     assert model.manifest == neighbour.manifest
     assert model.qspec.read_bytes() == b"recorded"
-    assert verify_shard(model.path, layers, store.hashes)
+    assert verify_shard(model.path, layers)
     assert model.open().held() == (layers,)
     assert list((store.root / "partial").iterdir()) == []
 
@@ -76,7 +77,7 @@ def test_more_layers_are_added_beside_and_nothing_held_comes_again(neighbour: St
     assert moved == neighbour.spec.weight_bytes(WHOLE) - neighbour.spec.weight_bytes(LayerRange(0, 2))
     model = shard.install("m", WHOLE)
     assert model.path == first.path
-    assert verify_shard(model.path, WHOLE, store.hashes)
+    assert verify_shard(model.path, WHOLE)
     assert (
         before.items() <= {entry.name: entry.stat().st_ino for entry in model.path.glob("layer-*.safetensors")}.items()
     )
@@ -92,7 +93,7 @@ def test_a_shard_completes_a_model_that_was_pulled_with_a_file_missing(
     shard = begin(store, neighbour)
     assert {item.name.split(".")[2] for item in shard.wanted(WHOLE)} == {"2"}
     transfer(shard, neighbour, WHOLE)
-    assert verify_shard(shard.install("m", WHOLE).path, WHOLE, store.hashes)
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
 
 
 def test_a_broken_transfer_goes_on(neighbour: StoredModel, store: ModelStore) -> None:
@@ -104,7 +105,7 @@ def test_a_broken_transfer_goes_on(neighbour: StoredModel, store: ModelStore) ->
     shard = begin(store, neighbour)
     assert first.name not in {item.name for item in shard.wanted(WHOLE)}
     transfer(shard, neighbour, WHOLE)
-    assert verify_shard(shard.install("m", WHOLE).path, WHOLE, store.hashes)
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
 
 
 def test_wrong_bytes_are_refused_and_asked_for_again(neighbour: StoredModel, store: ModelStore) -> None:
@@ -135,7 +136,7 @@ def test_bytes_lost_in_a_power_cut_are_noticed(neighbour: StoredModel, store: Mo
         shard.install("m", WHOLE)
     assert [item.name.split(".")[2] for item in shard.wanted(WHOLE)] == ["2"]
     transfer(shard, neighbour, WHOLE)
-    assert verify_shard(shard.install("m", WHOLE).path, WHOLE, store.hashes)
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
 
 
 def test_a_manifest_or_config_of_another_model_is_refused(neighbour: StoredModel, store: ModelStore) -> None:
@@ -179,7 +180,7 @@ def test_files_added_to_a_model_are_on_the_disk_before_they_have_their_names(
     monkeypatch.setattr(Path, "replace", renaming)
     shard.install("m", WHOLE)
     added = ["layer-00002.safetensors", "layer-00003.safetensors", "model.safetensors.index.json", "tail.safetensors"]
-    assert renamed == dict.fromkeys(added, True)
+    assert renamed == dict.fromkeys([*added, BACKUP_FILE], True)
     assert flushed[-1] == folder.stat().st_ino
 
 
@@ -195,7 +196,7 @@ def test_a_damaged_file_costs_its_layer_and_comes_again(neighbour: StoredModel, 
     shard = begin(store, neighbour)
     assert {item.name.split(".")[2] for item in shard.wanted(WHOLE)} == {"3"}
     transfer(shard, neighbour, WHOLE)
-    assert verify_shard(shard.install("m", WHOLE).path, WHOLE, store.hashes)
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
 
 
 @pytest.mark.parametrize("file", ["model.safetensors.index.json", "model.safetensors"])
@@ -213,7 +214,7 @@ def test_a_model_whose_only_index_is_damaged_comes_again(
     (model.path / file).write_bytes(b"")
     shard = begin(store, neighbour)
     transfer(shard, neighbour, WHOLE)
-    assert verify_shard(shard.install("m", WHOLE).path, WHOLE, store.hashes)
+    assert verify_shard(shard.install("m", WHOLE).path, WHOLE)
 
 
 def test_a_file_that_a_disk_does_not_give_is_a_damaged_one(

@@ -41,9 +41,7 @@ def test_its_spec(store: ModelStore, model: StoredModel) -> None:
     assert (spec.num_layers, spec.hidden_size, spec.vocab_size, spec.context) == (30, 576, 49152, 8192)
     assert (spec.dtype, spec.tied, spec.eos_ids, spec.bos_id) == ("bf16", True, (2,), 1)
     assert spec.kv_bytes_per_token_layer == 2 * 3 * 64 * 2
-    assert spec.weight_bytes(spec.whole) == sum(
-        t.size_bytes for t in verify_shard(model.path, spec.whole, store.hashes)
-    )
+    assert spec.weight_bytes(spec.whole) == sum(t.size_bytes for t in verify_shard(model.path, spec.whole))
 
 
 def test_its_tokenizer_gives_the_known_ids(model: StoredModel) -> None:

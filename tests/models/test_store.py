@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import ModelNotFound, ModelRefused, StateError, StoreFull
+from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import make_manifest
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.manifest import write_manifest
@@ -21,7 +22,7 @@ from tests.models.checkpoints import CONFIG, write_model
 def install(store: ModelStore, name: str, **config: object) -> StoredModel:
     with store.new_folder() as folder:
         write_model(folder, config={**CONFIG, **config})
-        write_manifest(folder, make_manifest(folder, name, "test", store.hashes))
+        write_manifest(folder, make_manifest(folder, name, "test"))
         return store.install(folder, name)
 
 
@@ -127,8 +128,11 @@ def test_a_new_version_takes_the_name_and_the_old_one_goes(store: ModelStore) ->
 
 def test_a_damaged_model_is_not_listed_and_can_be_removed(store: ModelStore) -> None:
     model = install(store, "m")
-    (model.path / "meshd-manifest.json").write_text("{}")
+    for name in ("meshd-manifest.json", BACKUP_FILE):
+        (model.path / name).write_text("{}")
     assert store.models() == []
+    with pytest.raises(ModelNotFound, match="meshd verify m"):
+        store.get("m")
     store.remove("m")
     assert not model.path.exists()
 

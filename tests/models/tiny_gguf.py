@@ -9,7 +9,7 @@ from typing import Any
 import gguf
 import numpy as np
 
-from meshd.models.digest import TensorHashes, make_manifest
+from meshd.models.digest import make_manifest
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.manifest import write_manifest
 
@@ -207,7 +207,7 @@ def stored(source: Path, folder: Path) -> Path:
     """A model folder as `meshd pull` makes it, without a qspec."""
     folder.mkdir()
     keep_gguf(source, folder)
-    write_manifest(folder, make_manifest(folder, "tiny", "gguf:tiny", TensorHashes(folder / "hashes.json")))
+    write_manifest(folder, make_manifest(folder, "tiny", "gguf:tiny"))
     return folder
 
 

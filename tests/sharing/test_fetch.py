@@ -14,6 +14,8 @@ import trio
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.inference.served import ServedModel
+from meshd.models import repair_log
+from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import verify_shard
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import as_dtype
@@ -25,7 +27,7 @@ from meshd.sharing.server import ShareServer
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.services import FakeLog, FakeRoster
-from tests.models.checkpoints import CONFIG, llama_plans, write_model
+from tests.models.checkpoints import CONFIG, flip, llama_plans, write_model
 
 WHOLE = LayerRange(0, 4)
 ME = NodeId("f" * 32)
@@ -153,7 +155,7 @@ def test_only_what_a_range_needs_is_moved(original: StoredModel, tmp_path: Path,
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, layers, told.append)
             assert model.open().held() == (layers,)
-            assert verify_shard(model.path, layers, room.store.hashes)
+            assert verify_shard(model.path, layers)
             assert model.qspec.read_bytes() == b"recorded"
             small = sum((model.path / name).stat().st_size for name in _small(model))
             assert fetcher.received_bytes == original.spec.weight_bytes(layers) + small
@@ -209,7 +211,7 @@ def test_neighbours_with_parts_complete_each_other(original: StoredModel, tmp_pa
     async def scenario() -> None:
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
             assert all(n.pieces for n in partial)
 
     run(scenario)
@@ -222,7 +224,7 @@ def test_a_neighbour_that_dies_costs_only_what_it_had_not_sent(original: StoredM
     async def scenario() -> None:
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
             assert dying.pieces > 7
             small = sum((model.path / name).stat().st_size for name in _small(model))
             assert fetcher.received_bytes == original.spec.weight_bytes(WHOLE) + small, "nothing came twice"
@@ -247,7 +249,7 @@ def test_the_only_neighbour_dies_and_the_next_one_goes_on(original: StoredModel,
     async def goes_on() -> None:
         async with second.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, second.store.hashes)
+            assert verify_shard(model.path, WHOLE)
             small = sum((model.path / name).stat().st_size for name in _small(model))
             assert fetcher.received_bytes < original.spec.weight_bytes(WHOLE) + small, "what had come stayed"
 
@@ -261,7 +263,7 @@ def test_a_neighbour_whose_bytes_are_wrong_is_named_and_not_used(original: Store
     async def scenario() -> None:
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
             assert list(fetcher.barred) == [liar.node_id]
             assert [name for name, _ in room.events] == ["liar"]
             assert "na gave wrong bytes" in room.events[0][1]["text"]
@@ -282,7 +284,7 @@ def test_a_liar_that_was_started_anew_is_asked_again(original: StoredModel, tmp_
                 await fetcher.fetch(original.spec.digest, WHOLE)
             liar.epoch = 2
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
 
     run(scenario)
 
@@ -293,16 +295,52 @@ def test_a_file_that_was_changed_here_makes_no_neighbour_a_liar(original: Stored
     async def scenario() -> None:
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, LayerRange(0, 2))
-            before = (model.path / "config.json").read_bytes()
+            (model.path / BACKUP_FILE).unlink()
             (model.path / "config.json").write_text("{}")
             with pytest.raises(ModelRefused, match=r"changed here \(config\.json is not.*meshd rm m'"):
                 await fetcher.fetch(original.spec.digest, WHOLE)
             assert fetcher.barred == {}
             assert room.events == []
-            (model.path / "config.json").write_bytes(before)
-            assert verify_shard((await fetcher.fetch(original.spec.digest, WHOLE)).path, WHOLE, room.store.hashes)
+            assert await fetcher.repair_small_files(original.spec.digest, model.path) == ["config.json"]
+            assert verify_shard((await fetcher.fetch(original.spec.digest, WHOLE)).path, WHOLE)
 
     run(scenario)
+
+
+def test_a_neighbour_finds_its_own_damage_and_is_asked_again_after_a_repair(original, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.sharing.fetch.BARRED_S", 0.0)
+    giver, name = having(original, "a", tmp_path), "model.layers.1.self_attn.q_proj.weight"
+    theirs, tensor = giver.store.get("m").path, original.open().checkpoint.tensors[name]
+    flip(theirs / tensor.file, tensor.start)
+    flip(theirs / "tokenizer.json", 3)
+    room = Room(giver, state=tmp_path / "me")
+
+    async def scenario() -> None:
+        async with room.running() as fetcher:
+            for reason in ("came damaged", "damaged on the neighbour's disk"):
+                with pytest.raises(LinkLost, match=reason):
+                    await fetcher.fetch(original.spec.digest, WHOLE)
+            logged = [(entry.outcome, entry.names) for entry in repair_log.read(theirs)]
+            assert logged == [("repaired", ("tokenizer.json",)), ("damaged", (name,))]
+            flip(theirs / tensor.file, tensor.start)
+            assert verify_shard((await fetcher.fetch(original.spec.digest, WHOLE)).path, WHOLE)
+
+    run(scenario)
+
+
+def test_two_copies_that_are_damaged_in_one_file_repair_each_other(original, tmp_path):
+    first, second = list(original.open().checkpoint.tensors.values())[:2]
+    giver = having(original, "a", tmp_path)
+    flip(giver.store.get("m").path / first.file, first.start)
+    flip(original.path / second.file, second.start)
+    room = Room(giver, state=tmp_path / "a")
+
+    async def scenario() -> None:
+        async with room.running() as fetcher:
+            await fetcher.repair(original.spec.digest, original.path, [second.name])
+
+    run(scenario)
+    assert verify_shard(original.path, WHOLE)
 
 
 def test_a_busy_neighbour_is_not_the_last_one(original: StoredModel, tmp_path: Path) -> None:
@@ -311,7 +349,7 @@ def test_a_busy_neighbour_is_not_the_last_one(original: StoredModel, tmp_path: P
     async def scenario() -> None:
         async with room.running() as fetcher:
             model = await fetcher.fetch(original.spec.digest, WHOLE)
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
             assert fetcher.barred == {}
 
     run(scenario)
@@ -380,7 +418,7 @@ def test_a_full_disk_is_said_and_the_transfer_goes_on_later(
             monkeypatch.setattr(IncomingShard, "_open", keep)
             model = await fetcher.fetch(original.spec.digest, WHOLE)
             assert calls_so_far >= 5
-            assert verify_shard(model.path, WHOLE, room.store.hashes)
+            assert verify_shard(model.path, WHOLE)
 
     run(scenario)
 

@@ -28,11 +28,11 @@ from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.engines import engine_of
 from meshd.inference.worker.stage import Array, Item, Stage, row_bytes
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
+from meshd.models import backup
+from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter, golden_prompts
-from meshd.models.store import QSPEC_FILE
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
@@ -65,7 +65,8 @@ def record(
             if quantised:
                 _measure_noise(recording, folder, spec, lambda done: progress(spec.num_layers + done, total))
             system.flush(path)
-            system.replace(path, out)
+            with backup.changing(out.parent):
+                system.replace(path, out)
             whole = True
     finally:
         if whole or draft is None:

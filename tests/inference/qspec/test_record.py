@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="needs the engine extra")
 
 from meshd.errors import ModelRefused  # noqa: E402  # after the check for the extra
 from meshd.inference.worker.record_qspec import main, record  # noqa: E402
-from meshd.models.digest import TensorHashes, make_manifest  # noqa: E402
+from meshd.models.digest import make_manifest  # noqa: E402
 from meshd.models.manifest import Manifest, write_manifest  # noqa: E402
 from meshd.models.qspec import QspecFile  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, reference  # noqa: E402
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.torch
 def stored(folder: Path, name: str) -> tuple[object, Manifest]:
     """A tiny model in a folder with a manifest, and transformers' instance of it."""
     model = reference(name, folder, torch.float32)
-    manifest = make_manifest(folder, name, "test", TensorHashes(folder / "hashes.json"), lambda *_: None)
+    manifest = make_manifest(folder, name, "test", lambda *_: None)
     write_manifest(folder, manifest)
     return model, manifest
 

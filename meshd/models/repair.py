@@ -1,0 +1,113 @@
+"""Repairs damaged tensors from the model's source: the hub, or the file or folder that it was imported from.
+
+Only the damaged tensors are read. The daemon runs this as ``python -m meshd.models.repair FOLDER [--offline]``, with their
+names on stdin, one a line, because the hub's and GGUF's libraries are larger than the daemon. It exits with 1 and one line on
+stderr if any of them is still damaged. Errors: ModelRefused, ModelNotFound, LocalError, StoreFull, StateError.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from meshd.dtypes import GGUF
+from meshd.errors import MeshdError, ModelRefused
+from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
+from meshd.models.files import disk_errors
+from meshd.models.gguf.reader import GgufTensor, open_gguf
+from meshd.models.hub import HubRepository
+from meshd.models.hub_tensors import find_places, read_places
+from meshd.models.manifest import Manifest
+from meshd.models.shard import TensorRepair
+from meshd.models.sources import Source, recognise
+from meshd.models.store import ModelStore
+
+SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbours get: a path means nothing to them
+
+
+def remember_source(folder: Path, source: Source) -> None:
+    """Note in a folder that is not installed yet where its tensors can be read again."""
+    (folder / SOURCE_FILE).write_text(json.dumps({"kind": source.kind, "place": source.place, "tag": source.tag}))
+
+
+def repair_from_source(
+    folder: Path, names: Collection[str], *, endpoint: str | None = None, offline: bool = False
+) -> None:
+    """Write the tensors ``names`` of the model in ``folder`` again. ``offline``: the hub is not asked."""
+    repair = TensorRepair(folder, names)
+    source = _source_of(folder, repair.manifest)
+    sizes = {tensor.name: tensor.size_bytes for tensor in repair.wanted()}
+    if source.local:
+        pieces = _from_disk(source, sizes)
+    elif offline:
+        raise ModelRefused("--offline forbids the hub")
+    else:
+        pieces = _from_hub(replace(source, endpoint=endpoint), ModelStore(folder.parent), sizes)
+    have = dict.fromkeys(sizes, 0)
+    with disk_errors(folder):
+        for name, piece in pieces:
+            try:
+                repair.write(name, have[name], piece)
+            except ModelRefused:
+                raise _has_another(source, name) from None
+            have[name] += len(piece)
+
+
+def _source_of(folder: Path, manifest: Manifest) -> Source:
+    name = manifest.spec.name
+    if (folder / SOURCE_FILE).is_file():
+        said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
+        return Source(said["kind"], name, said["place"], manifest.revision, tag=said["tag"])
+    if manifest.source.startswith("hub:"):  # it came from a neighbour, or an earlier version pulled it
+        return replace(recognise(name, quantised=manifest.spec.dtype in GGUF), revision=manifest.revision)
+    raise ModelRefused(f"it was made of {manifest.source.partition(':')[2]}, whose place is not known here")
+
+
+def _from_disk(source: Source, sizes: dict[str, int]) -> Iterator[tuple[str, bytes]]:
+    path = Path(source.place)
+    if not path.exists():
+        raise ModelRefused(f"{path} is gone")
+    if source.kind == "gguf":
+        found = {tensor.name: tensor for tensor in open_gguf(path).tensors}
+    else:
+        found = {
+            name: GgufTensor(name, tensor.dtype, tensor.shape, path / tensor.file, tensor.start, tensor.end)
+            for name, tensor in read_checkpoint(path).tensors.items()
+        }
+    for name, size in sizes.items():
+        if name not in found or found[name].size_bytes != size:
+            raise _has_another(source, name)
+        yield from ((name, piece) for piece in found[name].pieces())
+
+
+def _from_hub(source: Source, store: ModelStore, sizes: dict[str, int]) -> Iterator[tuple[str, bytes]]:
+    with store.new_folder() as scratch:
+        repository = HubRepository(source.place, scratch, source.endpoint, source.revision)
+        places = find_places(repository, source.tag, scratch)
+    for name, size in sizes.items():
+        if name not in places or places[name].end - places[name].start != size:
+            raise _has_another(source, name)
+    wanted = sorted((places[name] for name in sizes), key=lambda place: (place.file.name, place.start))
+    yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
+
+
+def _has_another(source: Source, name: str) -> ModelRefused:
+    return ModelRefused(f"{source.place} does not have {name} as it was stored")
+
+
+def main(folder: str, *flags: str) -> int:
+    """The command line."""
+    try:
+        repair_from_source(Path(folder), sys.stdin.buffer.read().decode().splitlines(), offline="--offline" in flags)
+    except MeshdError as error:
+        sys.stderr.write(f"{error.message}\n")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
