@@ -33,8 +33,10 @@ _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key
 
 @functools.cache
 def _library() -> Any:
-    import llguidance  # noqa: PLC0415  # the daemon stays small
-
+    try:
+        import llguidance  # noqa: PLC0415  # the daemon stays small
+    except ImportError:
+        raise GrammarFailed("schemas and grammars need the package llguidance, which this device lacks") from None
     return llguidance
 
 

@@ -8,7 +8,10 @@ import venv
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
+from meshd.errors import GrammarFailed
+from meshd.inference import masks
 from meshd.install import bootstrap, engines, llama
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import WHEEL_NAME, own_wheel
@@ -123,6 +126,20 @@ def test_torch_is_not_asked_for_where_there_is_none(monkeypatch, system, machine
     monkeypatch.setenv("PREFIX", prefix)
     with pytest.raises(InstallFailed, match=f"none for {named}; .*meshd install gguf"):
         installed_for_torch(monkeypatch, system, machine, "2.14.1", None)
+
+
+@pytest.mark.parametrize(
+    "machine", [{"platform_machine": "armv7l"}, {"platform_machine": "armv8l"}, {"sys_platform": "android"}]
+)
+def test_an_entry_needs_no_package_that_it_can_do_without_and_would_have_to_compile(machine, monkeypatch):
+    project = tomllib.loads((Path(bootstrap.__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    needed = [
+        each for each in map(Requirement, project["dependencies"]) if not each.marker or each.marker.evaluate(machine)
+    ]
+    assert not {"llguidance", "safetensors"} & {each.name for each in needed}
+    monkeypatch.setitem(sys.modules, "llguidance", None)
+    with pytest.raises(GrammarFailed, match="llguidance"):
+        masks._library.__wrapped__()
 
 
 def test_a_32_bit_system_is_known_under_a_64_bit_kernel(monkeypatch):
