@@ -6,10 +6,11 @@ The folder's lock shows whether a node runs, and `ADDRESS_FILE` where it answers
 from __future__ import annotations
 
 import os
+import platform
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -110,7 +111,17 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
         child.wait()
         raise LocalError(f"the node did not start: {last_error(state)}")
     child.returncode = 0  # it outlives this process on purpose; Popen would warn of that
+    if warning := logout_warning(platform.system(), os.environ):
+        print(f"meshd: warning: {warning}", file=sys.stderr)
     return node
+
+
+def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
+    """What may happen to a node that was started over SSH when that session ends; "" for nothing."""
+    risks = {"Darwin": "macOS may cut this node off from the network", "Windows": "Windows may end this node"}
+    if system_name not in risks or not environ.get("SSH_CONNECTION"):
+        return ""
+    return f"{risks[system_name]} when this SSH session ends; to keep it, run `meshd stop` and `meshd service install`"
 
 
 def stop(state: Path) -> bool:

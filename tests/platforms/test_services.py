@@ -14,6 +14,7 @@ import pytest
 
 from meshd import system
 from meshd.cli import run
+from meshd.cli.background import logout_warning
 from meshd.identity.state_folder import StateFolder
 from meshd.install import shell
 from meshd.install.services import keepalive, launchd, script
@@ -159,6 +160,12 @@ def test_services_of_earlier_versions_find_their_programs(module):
     ended = subprocess.run([sys.executable, "-m", module], capture_output=True, text=True, check=False)
     assert f"{Path('install/services', module.rpartition('.')[2])}.py" in ended.stderr
     assert "sys.argv[1]" in ended.stderr
+
+
+def test_a_node_that_is_started_over_ssh_points_to_the_service_where_a_logout_harms_it():
+    over_ssh = {"SSH_CONNECTION": "192.0.2.1 5000 192.0.2.2 22"}
+    warned = ["service install" in logout_warning(name, over_ssh) for name in ("Darwin", "Windows", "Linux")]
+    assert (warned, logout_warning("Darwin", {})) == ([True, True, False], "")
 
 
 def test_the_supervisor_rotates_the_log_and_gives_up_on_a_wrong_setting(tmp_path, monkeypatch):
