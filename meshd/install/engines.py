@@ -91,6 +91,8 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
             (location.engines_folder() / HELD).unlink(missing_ok=True)
             if added.engine == "gguf":
                 llama.tidy()
+                if choice == "auto" and any(metadata.distributions(name="transformers")):
+                    _torch(pypi=False)  # the installer upgrades all that is here
             return added
     except OSError as error:
         raise InstallFailed(f"no engine can be installed: {error}") from None

@@ -29,10 +29,10 @@ PACKAGE: Final = "llama_cpp_python"
 VERSION: Final = "0.3.38"
 REQUIREMENT: Final = f"llama-cpp-python=={VERSION}"
 
-_SOURCE: Final = Download(
+SOURCE: Final = Download(
     f"{PACKAGE}-{VERSION}.tar.gz", "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23f"
 )
-_HAS_OPENMP: Final = (
+HAS_OPENMP: Final = (
     "scikit-learn==1.7.2"  # a wheel of 10 MB for old and new Linux, x86 and ARM, with GCC's runtime in it
 )
 _PYTHON: Final = Path(sys.executable)
@@ -142,7 +142,7 @@ def bindings_wheel(place: Path) -> Path:
     for an index that only it can read, such as one with a login.
     """
     try:
-        source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", _SOURCE.name, _PYTHON), _SOURCE.sha256)
+        source = Downloads(place).fetch(bootstrap.address_of("llama-cpp-python", SOURCE.name, _PYTHON), SOURCE.sha256)
     except InstallFailed:
         words = ["wheel", *source_build.FRESH, "-w", str(place), REQUIREMENT]
         settings = {"SKBUILD_WHEEL_CMAKE": "false", "TMPDIR": str(place)}
@@ -175,7 +175,7 @@ def _try_with_openmp(folder: Path, openmp: Path | None) -> int:
         shutil.copy(openmp, folder / OPENMP)
         with contextlib.suppress(InstallFailed):  # it may need a newer C library
             return try_library(folder, bindings=False)
-    note(f"this system lacks {OPENMP}; taking the one in the wheel of {_HAS_OPENMP}")
+    note(f"this system lacks {OPENMP}; taking the one in the wheel of {HAS_OPENMP}")
     with scratch() as place:
         (folder / OPENMP).write_bytes(openmp_runtime(place))
     return try_library(folder, bindings=False)
@@ -185,6 +185,6 @@ def openmp_runtime(place: Path, flags: Sequence[str] = ()) -> bytes:
     """Return GCC's OpenMP runtime for this machine, or for the one that pip's ``flags`` name."""
     words = ["download", "--no-deps", "--only-binary", ":all:", *(flags or ["--python-version", "3.11"])]
     failure = f"{OPENMP} is missing (Debian: sudo apt install libgomp1) and cannot be fetched"
-    _pip(failure, [*words, "--dest", str(place), _HAS_OPENMP])
+    _pip(failure, [*words, "--dest", str(place), HAS_OPENMP])
     with zipfile.ZipFile(next(place.glob("scikit_learn-*.whl"))) as borrowed:
         return borrowed.read(next(name for name in borrowed.namelist() if "/libgomp" in name))

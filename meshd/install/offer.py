@@ -7,6 +7,7 @@ node's meshd, so it may take this code as well. A running node never does: it ta
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections.abc import Set
 from importlib import metadata
@@ -75,7 +76,8 @@ def own_offer() -> dict[str, bytes | Path]:
             return {}
         version, wheel = metadata.version(llama.PACKAGE), installed_wheel(llama.PACKAGE, "llama_cpp")
         openmp = next((path.read_bytes() for path in _openmp_files(folder)), b"")
-    except (OSError, metadata.PackageNotFoundError):
+    except (OSError, metadata.PackageNotFoundError) as error:
+        logging.getLogger(__name__).warning("invited devices cannot take this device's llama.cpp: %s", error)
         return {}
     archive = {file.sha256: llama.downloads().folder / file.sha256 for file in (unpacked.files if unpacked else ())}
     offer = LlamaOffer(
