@@ -217,7 +217,7 @@ def _message(item: object, param: str, names: dict[str, str], notes: Notes | Non
 
 
 def _content(content: object, param: str, notes: Notes | None) -> str:
-    """A string, or a list of parts joined."""
+    """A string, or a list of parts, each on a line of its own."""
     if not isinstance(content, list):
         return checked_text(content, param)
     texts = []
@@ -232,7 +232,7 @@ def _content(content: object, param: str, notes: Notes | None) -> str:
             texts.append(notes.instead_of(Fields(part, f"{name}.")))
         else:
             raise UnsupportedParameter(f"{name}: only text parts are supported, not {shown(kind)}", param=name)
-    return "".join(texts)
+    return "\n".join(texts)
 
 
 def with_room(max_tokens: int | None, room: int) -> int:

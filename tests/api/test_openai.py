@@ -157,7 +157,7 @@ def test_content_parts_and_developer_messages() -> None:
     ]
     with official(rig) as api:
         api.chat.completions.create(model="tiny", messages=messages, user="me", metadata={"a": "b"}, n=1)
-    assert bytes(rig.chain.requests[0].prompt) == b"system: be brief\nuser: hi\nassistant: "
+    assert bytes(rig.chain.requests[0].prompt) == b"system: be brief\nuser: h\ni\nassistant: "
 
 
 THINKS = TemplateFacts(thinks=True)

@@ -174,7 +174,7 @@ def test_other_spellings_of_a_conversation():
     text, rig = recording()
     parts = [{"type": "text", "text": "count 1"}, {"type": "text", "text": "2 more"}]
     asked(CHAT, {"messages": [{"role": "assistant", "reasoning": "Hm."}, {"role": "user", "content": parts}]}, rig)
-    assert (text.messages[0]["reasoning_content"], text.messages[1]["content"]) == ("Hm.", "count 12 more")
+    assert (text.messages[0]["reasoning_content"], text.messages[1]["content"]) == ("Hm.", "count 1\n2 more")
     tools = [{"function": {"name": "now", "parameters": {"type": "", "properties": None}}}]
     assert "user: hi" in asked(OLLAMA, {"messages": [{"role": "User", "content": "hi"}], "tools": tools})[1]
     refusal = {"role": "assistant", "content": [{"type": "refusal", "refusal": "No."}]}
