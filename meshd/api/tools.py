@@ -14,6 +14,7 @@ from meshd.inference.text.tool_formats import TOOL_NAME
 from meshd.links.codec import pack
 
 MAX_TOOLS: Final = 512
+MAX_CALLS: Final = 4096  # in a conversation, which has no room for more results
 _PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
 
 
@@ -88,6 +89,13 @@ def _tool(tool: Fields) -> Mapping[str, Any]:
     _check_packs(schema, function.param("parameters"))
     described = {"name": name, "description": function.text("description"), "parameters": schema}
     return {"type": "function", "function": described}
+
+
+def check_call_count(messages: object) -> None:
+    """Raise CallerError for more calls than `MAX_CALLS`, before any is read: that takes long for each."""
+    turns = (turn for turn in messages if isinstance(turn, dict)) if isinstance(messages, list) else ()
+    if sum(len(calls) for turn in turns if isinstance(calls := turn.get("tool_calls"), list)) > MAX_CALLS:
+        raise CallerError(f"messages may hold at most {MAX_CALLS} tool calls", param="messages")
 
 
 def read_calls(message: Fields) -> list[Mapping[str, Any]]:

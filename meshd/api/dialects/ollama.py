@@ -28,6 +28,7 @@ from meshd.api.message import dump_json
 from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import MAX_TOKENS
 from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
+from meshd.api.tools import check_call_count
 
 API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
 
@@ -63,6 +64,7 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     functions = [tool.object("function") for tool in objects(fields, "tools")]
     tools = [function_tool(required(each, "name"), each, _parameters(each)) for each in functions]
     notes = Notes()
+    check_call_count(fields.get("messages"))
     messages = _messages(objects(fields, "messages"), notes)
     body = _settings(fields) | present(messages=messages, tools=tools or None) | continuing(messages)
     body["truncate"] = fields.flag("truncate", default=True)
