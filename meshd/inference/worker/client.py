@@ -66,7 +66,7 @@ class WorkerOptions:
     """
 
     dtype: str = "auto"
-    threads: int = 0  # 0: physical cores minus one
+    threads: int = 0  # 0: the fast cores that are free
     deterministic: bool = True
     prepack: str = "auto"
     memory_bytes: int | None = None
@@ -91,7 +91,8 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         folder=str(folder.resolve()),
         layers=layers,
         dtype=options.dtype,
-        threads=options.threads or _default_threads(),
+        threads=options.threads or device.cores(),
+        adapts=not options.threads,
         deterministic=options.deterministic,
         prepack=options.prepack,
         private_budget_bytes=private_bytes,
@@ -129,11 +130,6 @@ def _weight_bytes(spec: ModelSpec, layers: LayerRange, dtype: str) -> int:
 
 def _mb(size_bytes: int) -> int:
     return -(-size_bytes // MB)
-
-
-def _default_threads() -> int:
-    """Leave one core to the daemon."""
-    return max(1, device.cores() - 1)
 
 
 class WorkerEngine:
@@ -189,6 +185,9 @@ class WorkerEngine:
             rewinds=loaded.rewinds,
             layout=loaded.layout,
             pairs=loaded.pairs,
+            version=loaded.version,
+            build=loaded.build,
+            threads=config.threads,
             kv_tokens=loaded.kv_tokens,
         )
         engine = cls(child, link, info)
