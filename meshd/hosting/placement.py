@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import platform
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -52,6 +53,8 @@ def choose(config: Config, processor: Placement, gpus: Sequence[device.Gpu], nee
     ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
     """
     allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
+    if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
+        allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
     best = max(allowed, key=lambda gpu: (not gpu.integrated, gpu.free_bytes), default=None)
     if best is None:
         return None

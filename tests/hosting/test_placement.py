@@ -133,3 +133,12 @@ def test_llama_is_asked_for_gpus_unless_it_has_only_the_processors_backend(tmp_p
         (tmp_path / name).touch()
     monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(tmp_path))
     assert ENGINES["llama"].may_have_gpus() == may
+
+
+@pytest.mark.parametrize(
+    ("machine", "device", "taken"), [("arm64", "auto", True), ("x86_64", "auto", False), ("x86_64", "mps", True)]
+)
+def test_an_intel_mac_takes_its_gpu_only_when_told_to(monkeypatch, machine, device, taken):
+    monkeypatch.setattr("platform.machine", lambda: machine)
+    metal = Gpu("MTL0", "mps", "", 8000 * MB, integrated=True)
+    assert (choose(Config(device=device), PROCESSOR, [metal]) is not None) == taken
