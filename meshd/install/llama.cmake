@@ -1,4 +1,4 @@
-# How llama.cpp is compiled for meshd (docs/models.md, GGUF): CMAKE_ARGS="-C $PWD/deploy/llama.cmake" pip install '.[gguf]'
+# How llama.cpp is compiled for meshd (docs/install.md): CMAKE_ARGS="-C $PWD/deploy/llama.cmake" pip install '.[gguf]'
 set(GGML_NATIVE ON CACHE BOOL "")  # also where SOURCE_DATE_EPOCH is set, which turns AVX off
 set(LLAVA_BUILD OFF CACHE BOOL "") # images
 
