@@ -46,7 +46,7 @@ from meshd.api.message import (
 from meshd.api.model_cards import ModelCard, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
-from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters
+from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
 from meshd.errors import (
@@ -390,6 +390,7 @@ class App:
             keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):
+                translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)
             if keep_s is None or request.right is Right.ADMIN:
                 return json_response(translation | await self._preload(model, keep_s, request.tenant))

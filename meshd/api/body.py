@@ -15,7 +15,7 @@ from meshd.api.fields import Fields, checked_text, shown
 from meshd.api.node import ApiModel
 from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import supported
-from meshd.api.tools import read_calls, read_tools
+from meshd.api.tools import check_call_count, read_calls, read_tools
 from meshd.api.truncation import cuts, from_cut
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
@@ -182,6 +182,7 @@ def read_messages(value: object, notes: Notes | None) -> list[Mapping[str, Any]]
     """Chat messages with their content as plain text. Raises CallerError, also for other parts without ``notes``."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
+    check_call_count(value)
     names: dict[str, str] = {}
     if notes is not None:
         notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))

@@ -124,11 +124,12 @@ def checked_text(value: object, param: str) -> str:
 
 
 class Fields:
-    """A JSON object, read field by field."""
+    """A JSON object, read field by field. ``asked`` has the names that were looked up."""
 
     def __init__(self, document: Mapping[str, Any], prefix: str = "") -> None:
         self._document = document
         self._prefix = prefix
+        self.asked = set[str]()
 
     @property
     def document(self) -> Mapping[str, Any]:
@@ -137,10 +138,11 @@ class Fields:
 
     def get(self, name: str) -> Any:
         """The raw value; None when absent."""
+        self.asked.add(name)
         return self._document.get(name)
 
     def given(self, name: str) -> bool:
-        return self._document.get(name) is not None
+        return self.get(name) is not None
 
     def replaced(self, changes: Mapping[str, Any]) -> Fields:
         """The same object with other values."""

@@ -8,7 +8,7 @@ them (``X-Mesh-Ignored``). So are unknown ones, whose effect nobody here can jud
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -23,7 +23,7 @@ from meshd.inference.text.text import TemplateFacts
 MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
 MAX_STOPS: Final = 16
 MAX_STOP_CHARS: Final = 256
-_MAX_UNKNOWN: Final = 32  # names in the header; a proxy takes about 4 kB of headers
+_MAX_UNKNOWN: Final = 24  # names in the header; a proxy takes about 4 kB of headers
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
 
 
@@ -209,6 +209,12 @@ _ROWS: Final[Mapping[str, _Row]] = {
 }
 
 
+_INERT: Final = frozenset(  # bookkeeping, caches and hardware
+    {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
+    | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
+    | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
+    | {"include", "client_metadata", "stream_options", "cache_control"}
+)
 _KNOWN: Final = frozenset(
     {*_SUPPORTED, *_ROWS}
     # read by the routes
@@ -224,10 +230,7 @@ _KNOWN: Final = frozenset(
         "parse_special",
     }
     | {"tokens", "route", "kv", "drafts", "deadline_ms", "digest", "resume"}
-    # bookkeeping, caches and hardware
-    | {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
-    | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
-    | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
+    | _INERT
     # settings of samplers that are refused or named when they are switched on
     | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}
     | {"dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"}
@@ -266,17 +269,20 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     return whole, (*lost, *_unknown(fields), *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
 
 
-def _unknown(fields: Fields) -> Iterator[str]:
-    """The first names that mean nothing here, in characters that a header can hold."""
+def unread(fields: Fields) -> tuple[str, ...]:
+    """The fields that a dialect's translation has not looked at, and that might have changed the answer."""
+    return _others(fields.document, fields.asked | _INERT)
+
+
+def _unknown(fields: Fields) -> tuple[str, ...]:
     options = fields.get("options")
-    levels = {"": fields.document, "options.": options if isinstance(options, dict) else {}}
-    names = (
-        prefix + _NOT_IN_HEADER.sub("?", name[:40] or "?")
-        for prefix, level in levels.items()
-        for name, value in level.items()
-        if value is not None and name not in _KNOWN
-    )
-    return islice(names, _MAX_UNKNOWN)
+    return _others(fields.document, _KNOWN) + _others(options if isinstance(options, dict) else {}, _KNOWN, "options.")
+
+
+def _others(document: Mapping[str, Any], known: Container[str], prefix: str = "") -> tuple[str, ...]:
+    """The first names that are not ``known``, in characters that a header can hold."""
+    names = (name for name, value in document.items() if value is not None and name not in known)
+    return tuple(prefix + _NOT_IN_HEADER.sub("?", name[:40] or "?") for name in islice(names, _MAX_UNKNOWN))
 
 
 def refuse(fields: Fields, *names: str) -> None:

@@ -59,6 +59,13 @@ def test_a_response_is_bounded_by_choices_tokens_and_logprobs_together():
     assert (endless.headers["x-mesh-max-tokens"], len(endless.json()["choices"])) == ("24", 1024)
 
 
+def test_a_conversation_holds_no_more_calls_than_it_could_have_results():
+    turn = {"role": "assistant", "tool_calls": [{"function": {"name": "f"}}] * 100}
+    with client(Rig()) as http:
+        for path in ("/v1/chat/completions", "/api/chat"):
+            assert "at most 4096 tool calls" in http.post(path, json={"messages": [turn] * 41}).text
+
+
 def test_large_bodies_are_read_one_at_a_time_and_tenants_take_turns():
     intake, read = Intake(), []
 

@@ -58,6 +58,15 @@ def test_every_spelling_of_stop_strings_stops(body: dict[str, Any]) -> None:
     assert (answer.json()["choices"][0]["text"], answer.headers.get("x-mesh-ignored")) == ("o", None)
 
 
+@pytest.mark.parametrize("path", ["/api/chat", "/v1/messages", "/v1/responses"])
+def test_other_dialects_name_what_they_do_not_know(path: str) -> None:
+    asked = {"input": "hi"} if path == "/v1/responses" else {"messages": HI}
+    asked |= {"max_tokens": 2} if path == "/v1/messages" else {}
+    with client(Rig(FakeChain(tuple(b"ok")))) as http:
+        answer = http.post(path, json={**asked, "metadata": {"user_id": "me"}, "heat": 1})
+    assert answer.headers["x-mesh-ignored"] == "heat"
+
+
 def test_no_limit_is_the_rest_of_the_context() -> None:
     request, ignored = sent("/chain", {"n_predict": -1})
     assert (request.max_tokens, ignored) == (SPEC.context - len(request.prompt), [])
