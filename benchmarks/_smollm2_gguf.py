@@ -16,9 +16,14 @@ CHECKPOINT = "smollm2-135m"
 
 def smollm2_gguf(kind: str) -> StoredModel:
     """The model in that quantisation, with its qspec, in a store of its own."""
+    return pulled(smollm2_file(kind))
+
+
+def smollm2_file(kind: str) -> Path:
+    """The GGUF file in that quantisation."""
     folder = Path(tempfile.gettempdir()) / f"meshd-gguf-{ensure(CHECKPOINT)[0].digest[:8]}"
     folder.mkdir(exist_ok=True)
-    return pulled(quantised(_checkpoint(folder / CHECKPOINT), folder, kind))
+    return quantised(_checkpoint(folder / CHECKPOINT), folder, kind)
 
 
 def _checkpoint(folder: Path) -> Path:
