@@ -29,6 +29,7 @@ from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
+from meshd.hosting.replica import NodeMemory
 from meshd.hosting.residency import ResidencyService
 from meshd.hosting.stock import Stock
 from meshd.identity import mesh_key, node_key
@@ -160,17 +161,18 @@ class Daemon:
         self.network = Network(roster, log, config=config, identity=identity, ring=ring, sockets=sockets, former=former)
         common = roster, log, self.network.links
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
-        instruments = Instruments()
+        instruments, memory = Instruments(), NodeMemory(config)
 
         def host_of(own: Config) -> ModelHost:
-            host = ModelHost(*common, config=own, epoch=identity.epoch, planner=self.planner)
+            host = ModelHost(*common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory)
             host.chain.requests.subscribe(instruments.request)
             host.chain.requests.subscribe(lambda *_: instruments.model_requests.labels(host.name).inc())
             host.chain.steps.subscribe(instruments.step)
+            host.chain.context.planned = lambda: self.residency.planned_context(host)
             return host
 
         self.hosts = ModelHosts(roster, log, nursery, config=config, make=host_of)
-        self.residency = ResidencyService(roster, log, config=config, hosts=self.hosts)
+        self.residency = ResidencyService(roster, config=config, hosts=self.hosts, memory=memory)
         self.engines = EngineSupply(*common, config=config, models=lambda: (host.served.local for host in self.hosts))
         self.node = ThisNode(
             roster,

@@ -15,13 +15,12 @@ from meshd.cli.common import Json, connect, console, everybody
 from meshd.cli.models import ensure
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms
-from meshd.election.plan import RoomPlan
-from meshd.election.plan import plan as plan_room
+from meshd.election.forecast import ModelPlan, RoomPlan, plan_models
+from meshd.election.forecast import plan as plan_room
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.models.store import LocalModel, ModelStore
-from meshd.residency.plan import ModelPlan, plan_models
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas
@@ -103,14 +102,14 @@ def plan(
         raise UsageError(f"--without: {without} is not one of the {len(capacities)} nodes")
     if len(model) > MAX_MODELS:
         raise UsageError(f"{len(model)} models are given; a node serves at most {MAX_MODELS}")
-    if len(model) > 1 and relative:
-        raise UsageError("--speeds: several models are divided by memory alone; leave it out")
     footprints = list({local.spec.digest: footprint_of(local) for local in map(_local, model)}.values())
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
         typer.echo(f"without node {without}, before any rebalancing:")
     if len(footprints) > 1:
-        plans = plan_models(footprints, capacities, ElectionSettings(kv_reserve=kv_reserve), without=gone)
+        plans = plan_models(
+            footprints, capacities, ElectionSettings(kv_reserve=kv_reserve), speeds=relative, without=gone
+        )
         _show_models(plans, without, as_json=as_json)
         return
     spec, stride = footprints[0].spec, footprints[0].stride

@@ -5,13 +5,15 @@
 3. Layers below the replica target are filled, level by level.
 4. The remaining devices take the slowest layers.
 
-A gap that needs several devices is split, within their budgets, to make its slowest stage as fast as possible. Rendezvous hashing
+A gap that needs several devices is split so that the longest conversation fits, and within that so that its slowest stage is as
+fast as possible. Devices that are too few for another replica join in, if that makes conversations longer. Rendezvous hashing
 breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
@@ -69,6 +71,14 @@ def throughput(devices: Iterable[Participant], num_layers: int) -> list[int]:
             for layer in range(device.layers.start, min(device.layers.end, num_layers)):
                 total[layer] += passes
     return total
+
+
+def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
+    """The longest conversation that finds room in every layer, given the tokens that each range holds. 0 with a gap."""
+    best = [0] * num_layers
+    for layers, tokens in parts:
+        best[layers.start : layers.end] = [max(tokens, known) for known in best[layers.start : layers.end]]
+    return min(best, default=0)
 
 
 def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
@@ -130,17 +140,39 @@ def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings
 
 def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """What every free device takes, given what the others hold."""
-    room = _Room(Sizes(spec, settings.stride), settings, [d for d in devices if d.layers is not None])
-    free = sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
-    lanes = [d for d in free if room.sizes.bytes(0, spec.num_layers) <= lane_budget(d.capacity_mb, settings)]
-    for device in lanes:
-        room.take(device, LayerRange(0, spec.num_layers), room.why())
+    room, free = _begin(spec, devices, settings)
+    for device in filter(room.is_lane, free):
+        room.take(device, spec.whole, room.why())
     rest = [d for d in free if d.node_id not in room.decisions]
     for level in range(settings.target_replicas):
-        rest = _fill(room, rest, level)
+        rest = _fill(room, rest, level, generous=True)
     for device in rest:
         _strengthen(room, device)
     return room.decisions
+
+
+def one_replica(
+    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings, *, generous: bool
+) -> dict[NodeId, Decision]:
+    """The first step of `assign`: who gives the thinnest layers one more replica. Empty if the free devices cannot.
+
+    ``generous``: it may use more devices than it needs, for longer conversations.
+    """
+    room, free = _begin(spec, devices, settings)
+    level = min(room.replicas)
+    if lane := next(filter(room.is_lane, free), None):
+        room.take(lane, spec.whole, room.why())
+    else:
+        _fill(room, free, level, generous=generous)
+    return room.decisions if min(room.replicas) > level else {}
+
+
+def _begin(
+    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings
+) -> tuple[_Room, list[Participant]]:
+    """The room with what is held, and the free devices in the order in which they choose."""
+    room = _Room(Sizes(spec, settings.stride), settings, [d for d in devices if d.layers is not None])
+    return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
 
 
 def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
@@ -157,6 +189,11 @@ def smallest_layer_mb(spec: ModelSpec, settings: ElectionSettings) -> int:
     """The capacity below which a device holds nothing of this model."""
     sizes = Sizes(spec)
     return capacity_for(min(sizes.bytes(*ends) for ends in pairwise(spec.boundaries(settings.stride))), settings)
+
+
+def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -> Decision:
+    """The decision for a device that no layer fits."""
+    return Decision(None, "small", max(1, math.ceil(smallest_layer_mb(spec, settings) - sane_mb(capacity_mb))))
 
 
 class _Room:
@@ -186,14 +223,33 @@ class _Room:
     def budget(self, device: Participant) -> int:
         return weight_budget(device.capacity_mb, self.settings)
 
+    def is_lane(self, device: Participant) -> bool:
+        return self.sizes.bytes(0, self.sizes.num_layers) <= lane_budget(device.capacity_mb, self.settings)
 
-def _fill(room: _Room, free: list[Participant], level: int) -> list[Participant]:
+    def reach(self, device: Participant, start: int, limit: int, tokens: int) -> int:
+        """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""
+
+        def short(end: int) -> bool:
+            return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
+
+        end = self.sizes.reach(start, self.budget(device), limit)
+        if tokens and end > start and short(end):
+            return self.sizes.reach(
+                start, self.budget(device), start + bisect_left(range(start + 1, end), True, key=short)
+            )
+        return end
+
+
+def _fill(room: _Room, free: list[Participant], level: int, *, generous: bool) -> list[Participant]:
     """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
     why = "gap" if level == 0 else "thin"
     for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
         if not free:
             break
-        for device, layers in _divide(room, _team(room, free, run), run):
+        team = _team(room, free, run)
+        if generous and team and level == 0 and len(run) == room.sizes.num_layers:
+            team = _reinforced(room, free, team, run)
+        for device, layers in _divide(room, team, run):
             room.take(device, layers, why)
         free = [d for d in free if d.node_id not in room.decisions]
     for device in free:  # the remaining runs exceed their joint capacity: each takes what fits
@@ -206,43 +262,71 @@ def _fill(room: _Room, free: list[Participant], level: int) -> list[Participant]
 def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Participant]:
     """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
     for size in range(1, min(len(free), len(run)) + 1):
-        # The two largest take the ends, where embedding and head are.
-        team = [free[0], *free[2:size], *free[1 : min(size, 2)]]
-        if _stages(room, team, run, None):
+        if _stages(room, team := _lined_up(free[:size]), run):
             return team
     return []
+
+
+def _lined_up(devices: Sequence[Participant]) -> list[Participant]:
+    """The two largest take the ends, where embedding and head are."""
+    return [devices[0], *devices[2:], *devices[1:2]]
+
+
+def _reinforced(
+    room: _Room, free: Sequence[Participant], team: list[Participant], run: LayerRange
+) -> list[Participant]:
+    """The team with as many more devices as make conversations longer by the margin, unless they could be a replica instead."""
+    tokens = _longest(room, team, run)
+    if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
+        return team
+    for size in range(len(team) + 1, min(len(free), len(run)) + 1):
+        larger = _lined_up(free[:size])
+        if (more := _longest(room, larger, run)) > tokens * (1.0 + room.settings.margin):
+            team, tokens = larger, more
+    return team
 
 
 Stages = list[tuple[Participant, LayerRange]]
 
 
-def _stages(room: _Room, team: Sequence[Participant], run: LayerRange, limit_ms: float | None) -> Stages:
-    """Consecutive ranges within budgets, none slower than ``limit_ms``; empty if they do not reach the run's end."""
+def _stages(
+    room: _Room, team: Sequence[Participant], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
+) -> Stages:
+    """Consecutive ranges that hold ``tokens``, none slower than ``limit_ms``; empty if they do not reach the run's end."""
     at, stages = run.start, []
     for device in team:
         limit = run.end if limit_ms is None else min(run.end, at + int(limit_ms / device.layer_ms + 1e-9))
-        end = room.sizes.reach(at, room.budget(device), limit)
+        end = room.reach(device, at, limit, tokens)
         if end > at:
             stages.append((device, LayerRange(at, end)))
             at = end
     return stages if at == run.end else []
 
 
+def _longest(room: _Room, team: Sequence[Participant], run: LayerRange) -> int:
+    """The longest conversation that some split of the run holds."""
+    context = room.sizes.spec.context
+    if _stages(room, team, run, context):
+        return context
+    return bisect_left(range(1, context), True, key=lambda tokens: not _stages(room, team, run, tokens))
+
+
 def _divide(room: _Room, team: Sequence[Participant], run: LayerRange) -> Stages:
-    """Split the run to minimise the slowest stage's time. Prefer existing boundaries that cost less than the margin."""
-    if not team:
-        return []
+    """Split the run for the longest conversation, then for speed. Prefer existing boundaries that cost less than the margin."""
+    if len(team) < 2:
+        return [(device, run) for device in team]
+    tokens = _longest(room, team, run)
     low, high = 0.0, max(device.layer_ms for device in team) * len(run)
     for _ in range(40):
         middle = (low + high) / 2
-        low, high = (low, middle) if _stages(room, team, run, middle) else (middle, high)
-    stages = _stages(room, team, run, high)
+        low, high = (low, middle) if _stages(room, team, run, tokens, middle) else (middle, high)
+    stages = _stages(room, team, run, tokens, high)
     slack_ms = high * (1.0 + room.settings.margin)
     for i in range(len(stages) - 1):
         cuts = sorted(room.edges, key=lambda edge: (abs(edge - stages[i][1].end), edge))
         for cut in cuts:
             moved = _recut(room, stages, i, cut, slack_ms)
-            if moved:
+            if moved and all(room.sizes.tokens(layers, device.capacity_mb) >= tokens for device, layers in moved):
                 stages = moved
                 break
     return stages
@@ -310,5 +394,4 @@ def _strengthen(room: _Room, device: Participant) -> None:
     if window is not None:
         room.take(device, window, "extra")
         return
-    need = smallest_layer_mb(room.sizes.spec, room.settings)
-    room.decisions[device.node_id] = Decision(None, "small", max(1, math.ceil(need - sane_mb(device.capacity_mb))))
+    room.decisions[device.node_id] = too_small(room.sizes.spec, device.capacity_mb, room.settings)

@@ -15,6 +15,7 @@ from typing import Final
 
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
+from meshd.kv_budget import tokens_held
 from meshd.vocabulary import MB, Advert, LayerRange, ModelSpec, NodeId
 
 RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)
@@ -33,9 +34,9 @@ def weight_budget(capacity_mb: float, settings: ElectionSettings) -> int:
     return math.floor(sane_mb(capacity_mb) * MB * min(max(1.0 - settings.kv_reserve, 0.0), 1.0))
 
 
-def kv_budget(capacity_mb: float, settings: ElectionSettings) -> int:
-    """Bytes that this capacity reserves for KV."""
-    return math.floor(capacity_mb * MB) - weight_budget(capacity_mb, settings)
+def capacity_with(weight_bytes: int, settings: ElectionSettings) -> float:
+    """The inverse of `weight_budget`: these bytes with their part of the KV reserve, in MB."""
+    return (weight_bytes + 0.5) / max(1.0 - settings.kv_reserve, 0.01) / MB
 
 
 def lane_budget(capacity_mb: float, settings: ElectionSettings) -> int:
@@ -116,6 +117,11 @@ class Sizes:
         if end == self.num_layers:
             total += spec.head_bytes - (spec.embed_bytes if spec.tied and start == 0 else 0)
         return total
+
+    def tokens(self, layers: LayerRange, capacity_mb: float) -> int:
+        """The longest conversation that these layers hold in this capacity, up to the model's context."""
+        left = math.floor(sane_mb(capacity_mb) * MB) - self.bytes(layers.start, layers.end)
+        return min(tokens_held(self.spec, layers, left), self.spec.context)
 
     def reach(self, start: int, budget: int, limit: int) -> int:
         """The largest boundary ``end <= limit`` such that ``start..end`` fits; ``start`` if not even one layer does."""

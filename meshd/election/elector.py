@@ -1,32 +1,55 @@
 """The election state machine of one node: decides when to claim, load, request holds and drop. Sans-I/O.
 
-The inputs are `room`, `receive` (claims and holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and
-`tick`, due at `deadline`. All return effects. Times are monotonic seconds.
+The planner says what this node should hold, and the elector gets there safely. The inputs are `room`, `receive` (claims and
+holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and `tick`, due at `deadline`. All return effects.
+Times are monotonic seconds.
 
 A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move also starts with a claim, and then:
 1. If both ranges fit at once: load the new one, get a hold from a replica, drop the old one.
 2. If they do not: get the hold, drop, load. If the load fails, reload the old range.
 3. If the new range is inside the old one: get the hold, then "load", which only shrinks the offer. Nothing is dropped.
+
+Layers that make room for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
+so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from random import Random
 from typing import Final
 
-from meshd.election.assign import Decision, assign, counts, order
-from meshd.election.capacity import Participant, Sizes, weight_budget
+from meshd.election.assign import Decision, counts, order, too_small
+from meshd.election.budget import Footprint
+from meshd.election.capacity import Participant, Sizes, capacity_with, weight_budget
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
+from meshd.election.layout import EMPTY, Layout, is_exclusive
 from meshd.election.messages import HoldAnswer, HoldRequest
+from meshd.election.planner import plan
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.settings import ElectionSettings
-from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
+from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId
 
 # --- the room as the elector sees it ----------------------------------------------------------------------------------
 # Tracks two durations that adverts lack: how long a free node has claimed nothing, and how long a load has stalled. Past its
 # limit, each is ignored.
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What one model's election must know of the others. The default is a room without any.
+
+    ``spare_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
+    """
+
+    layout: Layout = EMPTY
+    spare_bytes: int = 0
+    busy: bool = False
+
+
+ALONE: Final = Surroundings()
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +63,7 @@ class RoomView:
     admitted: frozenset[NodeId] = frozenset()
     suspects: frozenset[NodeId] = frozenset()
     leaving: frozenset[NodeId] = frozenset()
+    surroundings: Surroundings = ALONE
 
 
 class ViewHistory:
@@ -57,28 +81,37 @@ class ViewHistory:
     def see(self, view: RoomView, now: float) -> bool:
         """Store a view. True if a node joined or left, or a peer changed range."""
         before = {key: advert.offer.layers for key, advert in self._adverts.items()}
-        was_known = self.mine is not None
+        was = self.mine is not None, self.shares
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
         self._adverts = {
             a.node_id: a
             for a in view.adverts
-            if a.node_id != self._me and a.offer.digest in ("", self._digest) and not a.draining
+            if a.node_id != self._me and (not a.offers or a.offer.digest in ("", self._digest)) and not a.draining
         }
         self._admitted, self.suspects = view.admitted, view.suspects
-        free = [key for key, a in self._adverts.items() if a.offer.layers is None and a.offer.loading is None]
+        free = [key for key, a in self._adverts.items() if is_exclusive(a) and a.offer.assigned is None]
         self._free_since = {key: self._free_since.get(key, now) for key in free}
         loads = {key: a.offer.loading for key, a in self._adverts.items() if a.offer.loading is not None}
         self._load_since = {
             key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
             for key, loading in loads.items()
         }
-        return was_known != (self.mine is not None) or before != {
+        return was != (self.mine is not None, self.shares) or before != {
             key: advert.offer.layers for key, advert in self._adverts.items()
         }
 
     @property
     def present(self) -> frozenset[NodeId]:
         return frozenset(self._adverts)
+
+    @property
+    def shares(self) -> bool:
+        """Whether this node shares its memory among models."""
+        return self.mine is not None and not is_exclusive(self.mine)
+
+    @property
+    def exclusive(self) -> frozenset[NodeId]:
+        return frozenset(a.node_id for a in (*self._adverts.values(), self.mine) if a and is_exclusive(a))
 
     def device(self, layers: LayerRange | None) -> Participant:
         """This node as a device that holds ``layers``."""
@@ -91,6 +124,7 @@ class ViewHistory:
             key: a.offer.layers
             for key, a in sorted(self._adverts.items())
             if a.offer.layers is not None
+            and a.offer.layers == a.offer.assigned
             and a.offer.digest == self._digest
             and key in self._admitted
             and key not in self.suspects
@@ -110,7 +144,8 @@ class ViewHistory:
         mine = (not started, moving, *order(self.device(None), self._settings))
         found: list[Participant] = []
         for key, advert in sorted(self._adverts.items()):
-            device = replace(Participant.of(advert), layers=self._loading(key, now) or advert.offer.layers)
+            kept = advert.offer.layers if advert.offer.loading else advert.offer.assigned
+            device = replace(Participant.of(advert), layers=self._loading(key, now) or kept)
             claim = claimed.get(key)
             if claim is not None:
                 theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
@@ -132,6 +167,18 @@ class ViewHistory:
 
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
+_LOOK_S: Final = 0.1  # while it waits for memory, or for answers to end
+
+
+class ReplicaState(Enum):
+    """Where a node is with its part of one model."""
+
+    EMPTY = auto()
+    CLAIMED = auto()
+    LOADING = auto()
+    SERVING = auto()
+    MOVING = auto()  # it serves, and is on its way to other layers
+    LEAVING = auto()  # it serves only the answers that have begun, and then frees the memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,9 +203,10 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Stop serving this range: hand its sessions over, unload, report `dropped`."""
+    """Stop serving this range: hand its sessions over, unload, report `dropped`. ``for_good``: no other takes its place."""
 
     layers: LayerRange
+    for_good: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,13 +230,17 @@ Effect = SendClaim | Load | Drop | AskHold | AnswerHold
 
 @dataclass(slots=True)
 class _Task:
-    """The range that is being taken. ``phase``: claimed, loading, asking, waiting, dropping, restoring; ``due`` ends it."""
+    """The range that is being taken, or given up (``release``). ``due`` ends the phase.
+
+    ``phase``: claimed, loading, asking, waiting, draining, dropping or restoring.
+    """
 
     layers: LayerRange
     why: str
     began: float
     due: float
     move: Move | None = None
+    release: bool = False
     phase: str = "claimed"
     progress: float = 0.0
     renew_at: float = 0.0
@@ -214,11 +266,15 @@ class Elector:
         epoch: int = 0,
         pinned: LayerRange | None = None,
         resume: LayerRange | None = None,
+        worker_bytes: int = 0,
     ) -> None:
         self.me = me
         self.held: LayerRange | None = None
         self.decision = Decision(None, "settling")
         self._spec, self._sizes, self._settings = spec, Sizes(spec, settings.stride), settings
+        self.retry_at = now  # after a load that failed, the room should plan without this node until then
+        self._footprint = Footprint(spec, settings.stride, worker_bytes)
+        self._around, self._planned = ALONE, (EMPTY, EMPTY)  # the latter: the last layout, and its plan
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
         self._claims, self._grants = ClaimBook(settings), Grants(settings.hold_s)
@@ -236,13 +292,42 @@ class Elector:
         """The range being taken, its phase and progress; None at rest."""
         return (self._task.layers, self._task.phase, self._task.progress) if self._task else None
 
-    def pin(self, layers: LayerRange | None) -> None:
-        """Stay on ``layers`` from now on; None: choose freely again."""
-        self._pinned = layers
+    @property
+    def state(self) -> ReplicaState:
+        task = self._task
+        if self.held is None:
+            if task is None:
+                return ReplicaState.EMPTY
+            return ReplicaState.CLAIMED if task.phase == "claimed" else ReplicaState.LOADING
+        if task is None or (task.release and task.phase in {"claimed", "asking"}):
+            return ReplicaState.SERVING
+        return ReplicaState.LEAVING if task.release else ReplicaState.MOVING
 
-    def promised(self, now: float) -> bool:
-        """True while a peer relies on a hold of this node."""
-        return self.held is not None and self._grants.forbids([self.held], now)
+    @property
+    def assigned(self) -> LayerRange | None:
+        """The layers that this node keeps, or is about to hold."""
+        if self.state is ReplicaState.LEAVING:
+            return None
+        return self.held or (self._task.layers if self._task else None)
+
+    @property
+    def in_memory(self) -> list[LayerRange]:
+        """The range of each engine that runs or starts, the serving one first."""
+        task, ranges = self._task, [self._loaded] if self._loaded else []
+        if task is None or task.phase == "claimed" or self._is_loaded(task.layers):
+            return ranges
+        return [*ranges, task.layers] if self.held is None or self._loads_first(task) else ranges
+
+    @property
+    def demand(self) -> Demand:
+        """The room's demand for the model."""
+        model = self._around.layout.model(self._spec.digest)
+        return model.demand if model else Demand.KEPT
+
+    @property
+    def shares(self) -> bool:
+        """Whether the model gets its memory here from the plan, and not the whole node."""
+        return self._watch.shares and self._pinned is None
 
     # --- what happens -------------------------------------------------------------------------------------------------
 
@@ -250,10 +335,15 @@ class Elector:
         """Update the view. A join, leave or range change schedules an early decision."""
         if view.leaving & self._watch.present:  # probably a restart: it comes back to the same layers
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
+        self._around = view.surroundings
         if self._watch.see(view, now):
             soon = now + self._rng.uniform(0.1, 0.5)
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
         return []
+
+    def reconsider(self, now: float) -> None:
+        """The plan has changed for this node."""
+        self._consider_at = min(self._consider_at, max(now, self._settled_at))
 
     def receive(self, message: Claim | HoldRequest | HoldAnswer, source: NodeId, now: float) -> list[Effect]:
         """Handle a claim (possibly relayed) or a peer's hold message."""
@@ -299,6 +389,7 @@ class Elector:
         if task.phase == "loading" and self._left is not None:
             task.phase, task.layers, task.progress = "restoring", self._left, 0.001
             return [*self._announce(task, now), Load(self._left, beside=False, why="restore")]
+        self.retry_at = now + self._settings.retry_s
         return self._give_up(now, self._settings.retry_s)
 
     def dropped(self, layers: LayerRange, now: float) -> list[Effect]:
@@ -307,7 +398,7 @@ class Elector:
         if task is None or task.phase != "dropping" or layers != self.held:
             return []
         self.held = self._loaded = None
-        return self._load(task, beside=False, now=now)
+        return self._give_up(now, 0.0) if task.release else self._load(task, beside=False, now=now)
 
     def lost(self, layers: LayerRange, now: float) -> list[Effect]:
         """Handle the death of the serving engine.
@@ -347,6 +438,8 @@ class Elector:
         return effects
 
     def _due(self, task: _Task, now: float) -> list[Effect]:
+        if task.release and task.phase != "asking":
+            return self._release(task, now) if task.phase == "claimed" else self._drain(task, now)
         if task.phase == "claimed":
             return self._recheck(task, now)
         if task.phase == "waiting" and task.move is not None:
@@ -365,11 +458,18 @@ class Elector:
         self.decision = Decision(self.held, "stay")
         if self._pinned is not None:
             return []
-        others = self._others(now)
+        if self.shares and self._seat(self.held, now).layers != self.held:
+            self._task = _Task(self.held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
+            return []
+        return self._consider_move(now)
+
+    def _consider_move(self, now: float) -> list[Effect]:
+        if (mover := self._mover(now)) is None:
+            return []
         move = best_move(
             self._sizes,
-            self._watch.device(self.held),
-            others,
+            mover,
+            self._others(now),
             self._settings,
             cooled=now >= self._cool_at,
             answers=self._answers(),
@@ -384,10 +484,51 @@ class Elector:
     def _free_choice(self, now: float) -> Decision:
         if self._pinned is not None:
             return Decision(self._pinned, "pinned")
-        others = self._others(now)
-        if self._resume is not None and self._useful(self._resume, others):
+        seat, mine = self._seat(None, now), self._watch.mine
+        # Beside other models, the old range may take memory that is planned for them.
+        resumes = not self.shares or (seat.layers is not None and mine is not None and len(mine.offers) == 1)
+        if self._resume is not None and resumes and self._useful(self._resume, self._others(now)):
             return Decision(self._resume, "resume")
-        return assign(self._spec, [*others, self._watch.device(None)], self._settings)[self.me]
+        return seat
+
+    def _plan(self, mine: LayerRange | None, now: float) -> tuple[Layout, Layout]:
+        """The room in which this node holds ``mine``, and the plan for it."""
+        devices = [*self._others(now), self._watch.device(mine)]
+        layout = self._around.layout.resolved(self._footprint, devices, self._watch.exclusive)
+        if layout != self._planned[0]:
+            self._planned = layout, plan(layout, self._settings)
+        return self._planned
+
+    def _seat(self, mine: LayerRange | None, now: float) -> Decision:
+        """What the plan gives this node. New layers count only once the parts that make room for them are withdrawn."""
+        layout, goal = self._plan(mine, now)
+        part = goal.part(self.me, self._spec.digest)
+        if not self.shares:
+            capacity_mb = self._watch.device(None).capacity_mb
+            return Decision(part.layers, part.why) if part else too_small(self._spec, capacity_mb, self._settings)
+        if part is None or (part.layers != mine and part.size_bytes > layout.free_bytes.get(self.me, 0)):
+            return Decision(None, "idle")
+        return Decision(part.layers, part.why)
+
+    def _mover(self, now: float) -> Participant | None:
+        """This holder with the capacity that a move may use; None if it may not move."""
+        device = self._watch.device(self.held)
+        if not self.shares:
+            return device
+        layout, goal = self._plan(self.held, now)
+        part, model = goal.part(self.me, self._spec.digest), goal.model(self._spec.digest)
+        if part is None or part.layers != self.held or model is None or not model.replicas(goal.parts):
+            return None
+        free_bytes = min(each.free_bytes.get(self.me, 0) for each in (layout, goal))
+        own_bytes = min(part.size_bytes + free_bytes, self._around.spare_bytes) - self._footprint.worker_bytes
+        return replace(device, capacity_mb=capacity_with(own_bytes, self._settings))
+
+    def _stand_s(self) -> float:
+        """How long a step stands before it is taken, so that the others can object."""
+        if self._pinned is not None:
+            return 0.0
+        waits = self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
+        return self._settings.haste_s if waits else self._settings.claim_s
 
     def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
         """True if the range fits and, if there are gaps, covers part of one."""
@@ -399,11 +540,11 @@ class Elector:
 
     def _still(self, task: _Task, now: float) -> Move | None:
         """The move that ``task`` is, if it still makes the room better and this node has not begun to drain."""
-        if self._watch.mine is None:
+        if self._watch.mine is None or (mover := self._mover(now)) is None:
             return None
         return still_worth(
             self._sizes,
-            self._watch.device(self.held),
+            mover,
             self._others(now),
             self._settings,
             task.layers,
@@ -432,21 +573,28 @@ class Elector:
                 return self._give_up(now, self._rng.uniform(0.5, 2.0))
             task.move = move
             return self._start_move(task, move, now)
+        return self._recheck_claim(task, now)
+
+    def _recheck_claim(self, task: _Task, now: float) -> list[Effect]:
         choice = self._free_choice(now)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
         # With a node joining every second, the choice might never settle. One range too many is harmless.
         patient = now - task.began < 3 * self._settings.claim_s
-        if choice.layers != task.layers and patient:
-            task.layers, task.why, task.due = choice.layers, choice.why, now + self._settings.claim_s
+        occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.spare_bytes
+        if choice.layers != task.layers and (patient or occupied):
+            task.layers, task.why, task.due = choice.layers, choice.why, now + self._stand_s()
             return self._announce(task, now)
+        if occupied:  # the layers that make room still drain
+            task.due = now + _LOOK_S
+            return []
         task.layers = choice.layers
         return self._load(task, beside=False, now=now)
 
     # --- doing --------------------------------------------------------------------------------------------------------
 
     def _claim(self, layers: LayerRange, why: str, move: Move | None, now: float) -> list[Effect]:
-        wait_s = 0.0 if self._pinned is not None else self._settings.claim_s
+        wait_s = self._settings.claim_s if move else self._stand_s()
         self._task = _Task(layers, why, began=now, due=now + wait_s, move=move)
         return self._announce(self._task, now)
 
@@ -498,6 +646,9 @@ class Elector:
         asked = whom_to_ask(leaves, self._watch.replicas())
         if asked is None or self._grants.forbids(leaves, now):
             return self._not_promised(task, now)
+        return self._ask_for(task, asked, now)
+
+    def _ask_for(self, task: _Task, asked: Iterable[tuple[NodeId, LayerRange]], now: float) -> list[Effect]:
         task.phase, task.due = "asking", now + self._settings.hold_answer_s
         effects: list[Effect] = []
         task.open_asks.clear()
@@ -510,7 +661,7 @@ class Elector:
     def _answer(self, request: HoldRequest, asker: NodeId, now: float) -> list[Effect]:
         task, effects = self._task, list[Effect]()
         granted = self.held is not None and self.held.covers(request.layers)
-        if task is not None and task.move is not None and granted:
+        if task is not None and (task.move is not None or task.release) and granted:
             if task.phase == "asking":
                 granted = asker < self.me
             elif task.phase != "claimed" and not self._loads_first(task):
@@ -524,6 +675,9 @@ class Elector:
         """All holds were granted: release the old range."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - the phases' invariant
         old = self.held
+        if task.release:
+            task.phase, task.began, task.due = "draining", now, now + self._settings.haste_s
+            return []
         if self._loads_first(task):
             return [Drop(old), *self._hold(task, now)]
         if self._still(task, now) is None:  # the room has changed while the others were asked
@@ -536,12 +690,38 @@ class Elector:
     def _not_promised(self, task: _Task, now: float) -> list[Effect]:
         """Stay, for lack of a hold. If the new range is already loaded, wait briefly and ask again."""
         task.open_asks.clear()
+        if task.release:
+            return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if task.phase == "claimed" or not self._loads_first(task):
             return self._give_up(now, self._rng.uniform(0.5, 1.0) * self._settings.move_every_s)
         if task.tries >= _ASK_TRIES:
             return [Drop(task.layers), *self._give_up(now, self._settings.move_every_s)]
         task.phase, task.due, task.tries = "waiting", now + self._settings.hold_answer_s, task.tries + 1
         return []
+
+    def _release(self, task: _Task, now: float) -> list[Effect]:
+        """Begin to leave, if the plan still says so. Where the model is to go on answering, get holds first."""
+        if self._watch.mine is None or not self.shares or self._seat(self.held, now).layers == self.held:
+            return self._give_up(now, self._settings.move_every_s)
+        layout, goal = self._plan(self.held, now)
+        staying = {part.node: part.layers for part in goal.parts & layout.parts if part.digest == self._spec.digest}
+        if 0 in counts(staying.values(), self._sizes.num_layers):
+            return self._promised(task, now)
+        replicas = {node: layers for node, layers in self._watch.replicas().items() if node in staying}
+        asked = whom_to_ask([task.layers], replicas)
+        return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
+
+    def _drain(self, task: _Task, now: float) -> list[Effect]:
+        """Drop the layers once they are quiet, or keep them if they are wanted again."""
+        if self._watch.mine is not None and (not self.shares or self._seat(None, now).layers == self.held):
+            return self._give_up(now, self._settings.move_every_s)
+        if self._around.busy:
+            task.began = now
+        if now - task.began < self._settings.quiet_s:
+            task.due = now + _LOOK_S
+            return []
+        task.phase, task.due = "dropping", NEVER
+        return [Drop(task.layers, for_good=True)]
 
     def _hold(self, task: _Task, now: float) -> list[Effect]:
         """Mark the range as held. The claim expires after all peers have seen the advert."""

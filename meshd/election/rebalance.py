@@ -5,7 +5,7 @@ A move must do one of these:
 2. Reduce the replica deficit, by moving elsewhere.
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
-No move uncovers a layer: a last replica only grows or stays.
+No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation.
 
 ``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
 until it has the new one, so a future gap is no reason to stop serving.
@@ -20,9 +20,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from meshd.election.assign import boundaries, counts, deficit, share, throughput
+from meshd.election.assign import boundaries, context_of, counts, deficit, share, throughput
 from meshd.election.capacity import RUNTIME_MB, Participant, Sizes, lane_budget, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
+from meshd.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
 
 
@@ -102,6 +103,10 @@ class _View:
         self.answers = answers or self.now.uncovered == 0
         told = boundaries(d.layers for d in self.others if d.layers)
         self.edges = {0, sizes.num_layers, *(edge for edge in told if edge < sizes.num_layers)}  # as advertised
+        held = [d for d in (mine, *self.others) if d.layers and d.layers.end <= sizes.num_layers]
+        self.context = context_of(
+            ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers
+        )
         self.lane = sizes.bytes(0, sizes.num_layers) <= lane_budget(mine.capacity_mb, settings)
 
     def worth(self, layers: LayerRange) -> _Worth:
@@ -149,7 +154,8 @@ class _View:
     def _beside(self, new: LayerRange) -> bool:
         """Old and new fit at once; offering less needs no second worker, nor does offering more of what is loaded."""
         has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
-        both = has_bytes + new_bytes + RUNTIME_MB * MB <= sane_mb(self.mine.capacity_mb) * MB
+        kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
+        both = has_bytes + new_bytes + kv_bytes + RUNTIME_MB * MB <= sane_mb(self.mine.capacity_mb) * MB
         return both or self.old.covers(new) or (self.loaded.covers(new) and new.covers(self.old))
 
     def _takes_away(self, leaves: tuple[LayerRange, ...], *, beside: bool) -> bool:
@@ -165,6 +171,9 @@ class _View:
         if after.uncovered < self.now.uncovered:
             return "gap"
         if after.uncovered > self.now.uncovered or not cooled:
+            return ""
+        had, has = (self.sizes.tokens(layers, self.mine.capacity_mb) for layers in (self.old, new))
+        if has < min(had, self.context) and not self.lane:
             return ""
         if new.covers(self.old) and not self.lane:
             return "slow" if self._speedup(new) >= 1.0 + self.settings.margin else ""

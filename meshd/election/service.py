@@ -18,7 +18,18 @@ import trio
 from meshd.directory import Directory, Member, Roster
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
 from meshd.election.claims import Claim
-from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.elector import (
+    ALONE,
+    AnswerHold,
+    AskHold,
+    Drop,
+    Effect,
+    Elector,
+    Load,
+    RoomView,
+    SendClaim,
+    Surroundings,
+)
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
@@ -28,15 +39,21 @@ from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.routing.overclaim import as_delivered
 from meshd.signals import Signal
-from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
 ANSWER_S: Final = 5.0
 LOOK_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
+_RESIDENCY_WORDS: Final = {
+    "request": "a request waits",
+    "room": "there is room",
+    "expired": "its keep-alive is over",
+    "evicted": "to make room",
+}
 
 
 class ElectionService:
-    """One node's election for one model. Run it in a nursery. ``changed`` is emitted when `claim` or `reason` changed."""
+    """One node's election for one model. Run it in a nursery. ``changed`` is emitted when its claim, reason or state changed."""
 
     def __init__(
         self,
@@ -51,10 +68,12 @@ class ElectionService:
         resume: LayerRange | None,
         supervisor: EngineSupervisor,
         remember: Callable[[LayerRange], None],
+        worker_bytes: int = 0,
+        surroundings: Callable[[], Surroundings] = lambda: ALONE,
     ) -> None:
         self._me, self._spec, self._settings = roster.self_id, spec, settings
         self._supervisor, self._links, self._roster, self._log = supervisor, links, roster, log
-        self._remember = remember
+        self._remember, self._surroundings = remember, surroundings
         self.changed: Signal[[]] = Signal()
         self.elector = Elector(
             self._me,
@@ -65,13 +84,14 @@ class ElectionService:
             epoch=epoch,
             pinned=pinned,
             resume=resume,
+            worker_bytes=worker_bytes,
         )
         self._sleep = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._answers: dict[int, HoldAnswer] = {}
         self._remembered: LayerRange | None = None
         self._changed_range = trio.Event()
-        self._shown_reason = ""
+        self._shown = "", self.elector.state
         self.claim: Loading | None = None
         supervisor.report_to(self)
 
@@ -84,6 +104,11 @@ class ElectionService:
             return f"too small for one layer of {self._spec.name}: {decision.short_mb} MB short ({need_mb} MB needed)"
         return ""
 
+    @property
+    def requested(self) -> bool:
+        """Whether a load here is one on demand."""
+        return self.elector.shares and self.elector.demand >= Demand.WAITING
+
     async def run(self) -> None:
         """Decide until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -92,14 +117,18 @@ class ElectionService:
             while True:
                 self._look()
                 self._carry(self.elector.tick(trio.current_time()))
-                self._show_reason()
                 deadline = min(self.elector.deadline(), trio.current_time() + LOOK_S)
                 with trio.CancelScope(deadline=deadline) as self._sleep:
                     await trio.sleep_forever()
 
-    def _show_reason(self) -> None:
-        if self.reason != self._shown_reason:
-            self._shown_reason = self.reason
+    def reconsider(self) -> None:
+        """Decide again now: the plan has changed for this node."""
+        self.elector.reconsider(trio.current_time())
+        self._carry([])
+
+    def _show_state(self) -> None:
+        if (shown := (self.reason, self.elector.state)) != self._shown:
+            self._shown = shown
             self.changed.emit()
 
     async def serve_hold(self, peer: NodeId, message: Message, stream: Stream) -> None:
@@ -140,6 +169,7 @@ class ElectionService:
             admitted=frozenset(member.node_id for member in present if member.admitted),
             suspects=frozenset(member.node_id for member in present if member.state is NodeStatus.SUSPECT),
             leaving=leaving(self._roster.directory),
+            surroundings=self._surroundings(),
         )
         effects = self.elector.room(view, now)
         for member in present:
@@ -153,12 +183,17 @@ class ElectionService:
                 case SendClaim(claim):
                     self._set_claim(claim)
                 case Load(layers, beside, why):
+                    if self.elector.shares and not beside:
+                        self._log_residency("load", layers, "request" if self.requested else "room")
                     text = f"takes layers {layers} ({WHY_WORDS.get(why, why)})"
                     self._log.emit(
                         "stage", text=text, model=self._spec.name, layers=layers.json(), beside=beside, why=why
                     )
                     self._supervisor.load(layers)
-                case Drop(layers):
+                case Drop(layers, for_good):
+                    if for_good:
+                        expired = self.elector.demand is Demand.EXPIRED
+                        self._log_residency("unload", layers, "expired" if expired else "evicted")
                     self._log.emit(
                         "stage", text=f"drops layers {layers}", model=self._spec.name, layers=layers.json(), why="drop"
                     )
@@ -170,8 +205,13 @@ class ElectionService:
                     self._answers[answer.ask_id] = answer
         if self.elector.taking is None:
             self._show_claim(None)  # what was claimed is held now, or given up
+        self._show_state()
         self._remember_held()
         self._sleep.deadline = min(self._sleep.deadline, self.elector.deadline())
+
+    def _log_residency(self, event: str, layers: LayerRange, why: str) -> None:
+        text = f"{self._spec.name} {layers}: {_RESIDENCY_WORDS[why]}"
+        self._log.emit(event, text=text, model=self._spec.name, layers=layers.json(), why=why)
 
     def _remember_held(self) -> None:
         """Persist the held range when it changes. It outlives an engine crash, so the node returns to it."""

@@ -21,7 +21,7 @@ class GapWatch:
         self._log: EventLog | None = log
         self._digest = ""
         self._version = -1
-        self._whole = False  # this model was fully covered at least once
+        self.was_whole = False  # this model was fully covered at least once
         self._gaps: list[LayerRange] = []
 
     def stop(self) -> None:
@@ -31,21 +31,21 @@ class GapWatch:
     def look(self, directory: Directory, spec: ModelSpec | None) -> None:
         """``spec``: the model that this node serves, if any."""
         if (me := directory.me) and (residence := me.advert.offer.residence) and residence.idle and not self._gaps:
-            self._whole = False  # it is unloaded on purpose
+            self.was_whole = False  # it is unloaded on purpose
             return
         if spec is None or (directory.version, spec.digest) == (self._version, self._digest):
             return
         if spec.digest != self._digest:
-            self._whole, self._gaps = False, []
+            self.was_whole, self._gaps = False, []
         self._version, self._digest = directory.version, spec.digest
         held = [member.advert.offer.layers for member in directory.holders(spec.digest)]
         gaps = missing((layers for layers in held if layers is not None), LayerRange(0, spec.num_layers))
         self._tell(gaps, spec)
         self._gaps = gaps
-        self._whole = self._whole or not gaps
+        self.was_whole = self.was_whole or not gaps
 
     def _tell(self, gaps: list[LayerRange], spec: ModelSpec) -> None:
-        if self._log is None or not self._whole or gaps == self._gaps:
+        if self._log is None or not self.was_whole or gaps == self._gaps:
             return
         if not gaps:
             self._log.emit("covered", text=f"every layer of {spec.name} has a replica again", model=spec.name)

@@ -20,16 +20,17 @@ from meshd.config import Config
 from meshd.copies.service import CopyService
 from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
+from meshd.election.demand import ModelUsage
 from meshd.errors import NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.pairing import PairingService
+from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.store import ModelStore
-from meshd.residency.usage import ModelUsage
 from meshd.routing.planner import Planner
 from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
@@ -44,7 +45,15 @@ class ModelHost:
     """``config`` names one model, or none for the room's. ``room`` is the roster that gossip keeps."""
 
     def __init__(
-        self, room: Roster, log: EventLog, links: Links, *, config: Config, epoch: int, planner: Planner
+        self,
+        room: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        epoch: int,
+        planner: Planner,
+        memory: NodeMemory,
     ) -> None:
         self._room, self._log, self.config = room, log, config
         self.began = trio.current_time()
@@ -81,6 +90,8 @@ class ModelHost:
             fetcher=fetcher,
             admission=self.admission,
             hand_over=self.copies.hand_over,
+            memory=memory,
+            busy=self._busy,
         )
         self.gaps, self._overclaims = GapWatch(log), OverclaimWatch(self.roster, log)
         self.roster.changed.subscribe(lambda directory: self.gaps.look(directory, served.spec))
@@ -157,6 +168,10 @@ class ModelHost:
                 self._requests.remove(scope)
         if scope.cancelled_caught:
             raise NotReady(f"{self.name} was unloaded from this node; ask again")
+
+    def _busy(self) -> bool:
+        """Whether answers run through its layers, or requests that were let in here still count on them."""
+        return self.chain.running > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
     def _scope_for(self, peer: NodeId) -> str:
         member, digest = self._room.directory.get(peer), self.digest

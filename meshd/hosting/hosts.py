@@ -21,6 +21,7 @@ from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError
 from meshd.eventlog import EventLog
 from meshd.hosting import kept_models
 from meshd.hosting.host import ModelHost
+from meshd.hosting.namesakes import namesakes, prevailing
 from meshd.hosting.placement import on_processor
 from meshd.hosting.serving import RETRY_S
 from meshd.links.interface import Message, Stream
@@ -28,7 +29,6 @@ from meshd.links.scoped import scope_untrusted
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
 from meshd.models.store import ModelStore
-from meshd.residency.namesakes import namesakes, prevailing
 from meshd.signals import Signal
 from meshd.vocabulary import MAX_MODELS, Advert, NodeId, Offer
 
@@ -81,12 +81,6 @@ class ModelHosts:
     @property
     def first(self) -> ModelHost:
         return next((host for host in self._all if host.digest), self._all[0])
-
-    @property
-    def shared(self) -> bool:
-        """Whether residency assigns this node's layers, instead of one model's election."""
-        named = sum(bool(host.name) and not host.serving.refusal for host in self._all)
-        return named > 1 or self._config.keep_alive is not None
 
     def offers(self) -> tuple[Offer, ...]:
         return tuple(
@@ -220,8 +214,6 @@ class ModelHosts:
         del self._origins[host]
 
     def _start(self, host: ModelHost, *, fatal: bool = False) -> None:
-        if self.shared and host.config.layers is None:
-            host.serving.assign(None)
         self._nursery.start_soon(host.run, partial(self._serve, host, fatal=fatal))
 
     async def _remove(self, host: ModelHost, *, renew: bool = False, model: str | None = None) -> None:

@@ -1,7 +1,7 @@
 """Stage loading: fetches a range's weights and starts its engine.
 
-The rehearsal model runs in this process, others in a worker. The worker's memory budget is derived from the node's capacity. A
-range that does not fit is rejected before any allocation.
+The rehearsal model runs in this process, others in a worker. The worker gets what the node's memory allows this model. A range
+that does not fit is rejected before any allocation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import trio
 
 from meshd.config import Config
 from meshd.directory import Directory, Roster
-from meshd.election.capacity import check_fit, kv_budget
 from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, StoreFull
@@ -145,7 +144,7 @@ def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int
 
 
 class StageLoader:
-    """Makes engines for one served model. ``nursery`` holds the workers' tasks."""
+    """Makes engines for one served model. ``nursery`` holds the workers' tasks; ``kv_bytes`` is the next one's KV."""
 
     def __init__(
         self,
@@ -157,17 +156,14 @@ class StageLoader:
         weights: Weights,
         integrity: IntegrityService,
         roster: Roster,
+        kv_bytes: Callable[[], int],
     ) -> None:
         self._config, self._local, self._placement = config, local, placement
         self._nursery, self._weights, self._integrity, self._roster = nursery, weights, integrity, roster
-        self.kv_bytes: int | None = None  # set where residency has budgeted the layers; else the whole reserve
+        self._kv_bytes = kv_bytes
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         served, placement = self._local, self._placement
-        settings = election_settings(self._config, served)
-        if (kv_bytes := self.kv_bytes) is None:
-            check_fit(served.spec, layers, placement.capacity_mb, settings)
-            kv_bytes = kv_budget(placement.capacity_mb, settings)
         prefix_mb = self._config.prefix_cache_mb
         prefix_bytes = None if prefix_mb is None else prefix_mb * MB
         if served.rehearsal is not None:
@@ -178,7 +174,7 @@ class StageLoader:
                 seed=model.seed,
                 step_ms=model.step_ms,
                 generation=generation,
-                kv_bytes=kv_bytes,
+                kv_bytes=self._kv_bytes(),
                 max_batch=self._config.batch,
                 prefix_bytes=prefix_bytes,
                 prefix_ttl_s=self._config.prefix_cache_ttl,
@@ -200,7 +196,7 @@ class StageLoader:
                 threads=self._config.threads or 0,
                 deterministic=self._config.deterministic,
                 memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
-                kv_bytes=kv_bytes,
+                kv_bytes=self._kv_bytes(),
                 max_batch=self._config.batch,
                 prefix_bytes=prefix_bytes,
                 prefix_ttl_s=self._config.prefix_cache_ttl,

@@ -15,11 +15,11 @@ from typing import Final
 import trio
 
 from meshd.config import Config
+from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.inference.engines import engine_of
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
-from meshd.residency.budget import Footprint
 from meshd.vocabulary import MB, LayerRange, stored_name
 
 TOKENIZER_MB: Final = 40  # a tokenizer's process without a vocabulary

@@ -1,10 +1,7 @@
-"""The residency service: advertises demand, carries out this node's part of the arrangement, and makes requests wait for a load.
+"""The residency service: tells the room what each model needs, tells the elections the plan, and makes requests wait for a load.
 
-It sleeps while no node of the room shares its memory among models. A part leaves in three steps, and returns from the first two
-without a load:
-1. The advert withdraws its assignment. Entries hold back new requests that would need it.
-2. If other replicas serve its layers, the advert hides it, and routes avoid it.
-3. Once no answer has run through it for `QUIET_S`, its engine stops.
+It decides nothing about layers. It sleeps while the room has one model that is always loaded: then there is no demand to tell,
+and the election's own view is all that the planner needs.
 """
 
 from __future__ import annotations
@@ -12,57 +9,50 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
 from meshd.config import Config
 from meshd.directory import Directory, Roster
+from meshd.election.demand import RECENT_S, ModelTurn
+from meshd.election.elector import ReplicaState
+from meshd.election.layout import EMPTY, Layout, layout_of, working
+from meshd.election.outlook import Outlook
 from meshd.errors import DeadlineExceeded, StageUnavailable
-from meshd.eventlog import EventLog
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
-from meshd.hosting.model import footprint_of
-from meshd.hosting.serving import Assignment
-from meshd.residency.budget import Footprint, MemoryBudget
-from meshd.residency.decider import Decider
-from meshd.residency.layout import layout_of, working
-from meshd.residency.usage import RECENT_S
+from meshd.hosting.replica import NodeMemory, Replica
 from meshd.routing.candidates import missing
 from meshd.vocabulary import Demand, LayerRange, Residence
 
 LOOK_S: Final = 0.25
-SETTLE_S: Final = 2.0  # listen this long before the first decision, as the election does
-YOUNG_S: Final = 60.0
-QUIET_S: Final = 1.0
-FAILED_S: Final = 15.0  # after a failure, other nodes are planned in this one's place
-WAIT_S: Final = 150.0  # without progress; two other models may have their turn first
+HURRY_S: Final = 0.1  # between looks while a request waits
+SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
+WAIT_S: Final = 150.0  # without progress of any load; another model may have its turn first
 
 
 @dataclass(slots=True)
 class _Resident:
-    """A found model. ``layers`` are assigned to this node; the engine may still hold others."""
+    """A found model."""
 
     host: ModelHost
-    footprint: Footprint
-    layers: LayerRange | None = None
-    quiet_since: float = 0.0
-    failed_until: float = -math.inf
-    decided: bool = False  # the decider's word on it counts
+    replica: Replica
+    listened_at: float
+    turn: ModelTurn = field(default_factory=ModelTurn)
 
 
 class ResidencyService:
     """Run it in a nursery. ``free_bytes`` goes into the advert."""
 
-    def __init__(self, roster: Roster, log: EventLog, *, config: Config, hosts: ModelHosts) -> None:
-        self._roster, self._log, self._config, self._hosts = roster, log, config, hosts
-        self._decider = Decider(roster.self_id, config.target_replicas)
+    def __init__(self, roster: Roster, *, config: Config, hosts: ModelHosts, memory: NodeMemory) -> None:
+        self._roster, self._config, self._hosts, self._memory = roster, config, hosts, memory
+        self._outlook = Outlook(roster.self_id, memory.settings)
         self._residents: dict[ModelHost, _Resident] = {}
-        self._capacity_mb: dict[str, int] = {}  # by device, as first measured
-        self._settled_at = trio.current_time() + SETTLE_S
         self._needed = trio.Event()
         self._views: dict[str, Directory] = {}
+        self._layout = EMPTY  # as the adverts in these views show it
         self._shown: object = None
         self.free_bytes: int | None = None
         roster.changed.subscribe(self._on_directory)
@@ -72,24 +62,41 @@ class ResidencyService:
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
-            await trio.sleep(LOOK_S)
+            await trio.sleep(HURRY_S if self._waiting() else LOOK_S)
+
+    @property
+    def shares(self) -> bool:
+        """Whether the plan may take layers from this node: for another of its models, or because its only one is unsettled."""
+        hosts = [host for host in self._hosts if host.name and not host.serving.refusal]
+        return len(hosts) > 1 or self._config.keep_alive is not None or any(map(_unsettled, hosts))
 
     def left_s(self, host: ModelHost) -> float:
         """Seconds until the model's keep-alive is over."""
-        return host.usage.left_s(self._keep_s, trio.current_time()) if self._hosts.shared else math.inf
+        return host.usage.left_s(self._keep_s, trio.current_time()) if self.shares else math.inf
+
+    def planned_context(self, host: ModelHost) -> int:
+        """The longest conversation that the model would hold if it were loaded now; 0 if that is not known."""
+        return self._outlook.contexts.get(host.digest, 0) if self._needed.is_set() else 0
+
+    def too_large(self, host: ModelHost) -> bool:
+        """Whether the room cannot cover the model, even if all others make room. Known only while some node shares."""
+        return self._listened(host) and host.digest not in self._outlook.contexts
 
     def why_empty(self, host: ModelHost) -> str:
         """Why no layers of the model are assigned to this node; "" if some are, or may be soon."""
-        resident, decider = self._residents.get(host), self._decider
-        if resident is None or host.serving.elects or not resident.decided:
+        if not self.shares or not self._listened(host) or self._residents[host].replica.assigned is not None:
             return ""
-        if resident.layers is not None or host.digest in decider.goal.of_node(self._roster.self_id):
+        if self._outlook.goal.part(self._roster.self_id, host.digest) is not None:
             return ""
-        if host.digest in decider.idle:
+        if host.digest in self._outlook.idle:
             return f"{host.name} is idle; the next request loads it"
-        if host.digest in decider.loadable:
-            return f"other nodes hold {host.name}"
-        return f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+        if self.too_large(host):
+            return f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+        return f"other nodes hold {host.name}"
+
+    def _listened(self, host: ModelHost) -> bool:
+        resident = self._residents.get(host)
+        return resident is not None and self._needed.is_set() and trio.current_time() >= resident.listened_at
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -108,40 +115,44 @@ class ResidencyService:
 
     async def _wait(self, host: ModelHost, deadline_s: float) -> None:
         began = progressed_at = trio.current_time()
-        best: dict[tuple[str, str], float] = {}
+        best: dict[tuple[str, str, str], float] = {}
         host.usage.waiting.append(began)
         try:
             while gaps := self._awaited(host):
                 now = trio.current_time()
-                for member in working(host.roster.directory):
-                    offer = member.advert.offer
-                    load = offer.loading if offer.digest == host.digest else None
-                    if load is not None and load.progress > best.get((member.node_id, load.stage), -1.0):
-                        best[member.node_id, load.stage], progressed_at = load.progress, now
+                loads = {
+                    (member.node_id, offer.digest, offer.loading.stage): offer.loading.progress
+                    for member in working(self._roster.directory)
+                    for offer in member.advert.offers
+                    if offer.loading is not None
+                }
+                if ahead := {key: progress for key, progress in loads.items() if progress > best.get(key, -1.0)}:
+                    best, progressed_at = best | ahead, now
                 if now - began >= deadline_s:
                     raise DeadlineExceeded(f"the request's deadline came while it waited for {host.name} to load")
                 if now - progressed_at >= WAIT_S:
                     why = f"{host.name} did not load in {WAIT_S:g} s; `meshd ps` shows what holds the memory"
                     raise StageUnavailable(gaps, why=why)
-                await trio.sleep(LOOK_S)
+                await trio.sleep(HURRY_S)
         finally:
             host.usage.waiting.remove(began)
 
     def _awaited(self, host: ModelHost) -> list[LayerRange]:
         """The missing layers, if they can come. The chain reports those that cannot."""
-        undecided = host not in self._residents or not self._residents[host].decided
-        return _gaps(host) if undecided or host.digest in self._decider.loadable else []
+        model = self._layout.model(host.digest)
+        on_demand = model is not None and bool(model.nodes)
+        return _gaps(host) if not self._listened(host) or (on_demand and not self.too_large(host)) else []
 
     # --- the loop -----------------------------------------------------------------------------------------------------
 
     @property
     def _keep_s(self) -> float:
-        if not self._hosts.shared:
+        if not self.shares:
             return RECENT_S  # the nodes that would unload it decide
         return math.inf if self._config.keep_alive is None else self._config.keep_alive
 
     def _in_use(self, directory: Directory) -> bool:
-        return self._hosts.shared or any(member.advert.free_bytes is not None for member in working(directory))
+        return self.shares or any(member.advert.free_bytes is not None for member in working(directory))
 
     def _on_directory(self, directory: Directory) -> None:
         if self._in_use(directory):
@@ -149,121 +160,96 @@ class ResidencyService:
 
     def _tick(self, now: float) -> None:
         self._residents = {
-            host: self._residents.get(host) or _Resident(host, footprint_of(host.served.local))
+            host: self._residents.get(host) or _Resident(host, replica, now + SETTLE_S)
             for host in self._hosts
-            if host.served.local is not None
+            if (replica := host.serving.replica) is not None
         }
         residents = [resident for host, resident in self._residents.items() if not host.closing]
-        budget = self._budget()
-        for resident in residents:
-            self._take_charge(resident, now)
         self._note_demand(residents, now)
-        self._show(residents, budget, now)
-        self._decide(residents, now)
         for resident in residents:
-            if not resident.host.serving.elects:
-                self._unload(resident, now)
-                self._load(resident, budget)
-        self._show(residents, budget, now)
+            self._note_turn(resident, now)
+        self._show(residents, now)
+        self._plan(residents, now)
+        self._show(residents, now)
         if not self._in_use(self._roster.directory):
             self._needed = trio.Event()
 
-    def _budget(self) -> MemoryBudget:
-        """Models on different devices (a GPU, the processor) share the smallest capacity."""
-        places = [host.serving.placement for host in self._residents]
-        capacity_mb = min((self._capacity_mb.setdefault(p.device, p.capacity_mb) for p in places), default=0)
-        return MemoryBudget.of(capacity_mb, self._config.kv_reserve, [r.footprint for r in self._residents.values()])
-
-    def _take_charge(self, resident: _Resident, now: float) -> None:
-        """Take a model over from its election or hand it back, without a reload. Give up layers that failed."""
-        host, serving = resident.host, resident.host.serving
-        if not self._hosts.shared or host.config.layers is not None:
-            host.hidden, resident.layers = False, None
-            serving.elect()
-        elif serving.elects:
-            resident.layers = serving.freeze()
-        elif serving.assignment is not None and host.served.stage.state == "failed":
-            resident.layers, resident.failed_until = None, now + FAILED_S
-            serving.assign(None)
+    def _waiting(self) -> set[str]:
+        """The models that requests wait for, and that can come."""
+        return {m.digest for m in self._layout.models if m.demand >= Demand.WAITING} & self._outlook.contexts.keys()
 
     def _note_demand(self, residents: list[_Resident], now: float) -> None:
         members = self._roster.directory.members.values()
         known = [(offer.digest, offer.residence) for m in members for offer in m.advert.offers if offer.residence]
         clock = max((residence.used for _, residence in known), default=0)
+        waiting = self._waiting() | {host.digest for host in self._residents if host.usage.waiting}
         for host in sorted((resident.host for resident in residents), key=lambda host: host.usage.ended_at):
-            host.usage.update([each for digest, each in known if digest == host.digest], clock, self._keep_s, now)
+            if host.usage.asked and not _gaps(host):
+                host.usage.served(now)
+            others = [each for digest, each in known if digest == host.digest]
+            host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
             clock = max(clock, host.usage.used)
 
-    def _decide(self, residents: list[_Resident], now: float) -> None:
-        views = {resident.host.digest: resident.host.roster.directory for resident in residents}
-        layout = self._decider.layout
+    def _note_turn(self, resident: _Resident, now: float) -> None:
+        host, state = resident.host, resident.replica.state
+        if state in (ReplicaState.CLAIMED, ReplicaState.LOADING):
+            loading = host.served.stage.loading
+            resident.turn.loading(now, begun=loading is not None and loading.stage != "fetching")
+        elif state is ReplicaState.SERVING and resident.turn.pending and not _gaps(host):
+            resident.turn.whole(now, rival=bool(self._waiting() - {host.digest}))
+
+    def _plan(self, residents: list[_Resident], now: float) -> None:
+        me, views = self._roster.self_id, {each.host.digest: each.host.roster.directory for each in residents}
         if views != self._views:
-            footprints = {resident.host.digest: resident.footprint for resident in residents}
-            layout, self._views = layout_of(self._roster.directory, views, footprints), views
-        step = self._decider.decide(layout, now)
-        electing = self._hosts.shared and any(_electing(resident.host) for resident in residents)
+            footprints = {each.host.digest: each.replica.footprint for each in residents}
+            self._layout, self._views = layout_of(self._roster.directory, views, footprints), views
+        layout = self._layout
+        if me in layout.free_bytes:  # the advert cannot show an overdraft
+            layout = Layout(layout.models, layout.parts, {**layout.free_bytes, me: self._memory.free_bytes})
+        self._outlook.see(layout, now)
+        goal = self._outlook.goal.of_node(me)
         for resident in residents:
-            resident.decided = now >= self._settled_at and not electing
-            if step is not None and resident.decided and not resident.host.serving.elects:
-                resident.layers = step.get(resident.host.digest)
+            host, replica = resident.host, resident.replica
+            replica.see(self._outlook.layout, asked=host.usage.asked)
+            if self.shares and replica.election is not None and goal.get(host.digest) != replica.assigned:
+                replica.election.reconsider()
 
-    def _unload(self, resident: _Resident, now: float) -> None:
-        host, held = resident.host, resident.host.serving.assignment
-        leaves = held is not None and held.layers != resident.layers
-        withdrawn = leaves and host.residence is not None and host.residence.layers == resident.layers
-        host.hidden = withdrawn and not _gaps(host)
-        if held is None or not leaves or host.chain.running:
-            resident.quiet_since = now
-        elif now - resident.quiet_since >= QUIET_S:
-            expired = self._demand(host) is Demand.EXPIRED
-            why, words = ("expired", "its keep-alive is over") if expired else ("evicted", "to make room")
-            text = f"{host.name} {held.layers}: {words}"
-            self._log.emit("unload", text=text, model=host.name, layers=held.layers.json(), why=why)
-            host.serving.assign(None)
-
-    def _load(self, resident: _Resident, budget: MemoryBudget) -> None:
-        """Load the assigned layers, once the parts that make room for them have left."""
-        host, layers = resident.host, resident.layers
-        if layers is None or host.serving.in_memory is not None:
-            return
-        taken = sum(_taken_bytes(each, budget) for each in self._residents.values())
-        if taken + resident.footprint.size_bytes(layers) <= budget.total_bytes:
-            demand = self._demand(host)
-            why, words = ("request", "a request waits") if demand >= Demand.WAITING else ("room", "there is room")
-            self._log.emit(
-                "load", text=f"{host.name} {layers}: {words}", model=host.name, layers=layers.json(), why=why
-            )
-            host.serving.assign(Assignment(layers, budget.kv_bytes(resident.footprint, layers), pull=why != "request"))
-        elif all(_at_rest(each) for each in self._residents.values()):
-            resident.layers = None  # the budget has shrunk since: another model's tokenizer runs now
-
-    def _demand(self, host: ModelHost) -> Demand:
-        return next((m.demand for m in self._decider.layout.models if m.digest == host.digest), Demand.KEPT)
-
-    def _show(self, residents: list[_Resident], budget: MemoryBudget, now: float) -> None:
-        taken = sum(_assigned_bytes(resident, budget) for resident in residents)
-        self.free_bytes = max(0, budget.total_bytes - taken) if self._hosts.shared else None
+    def _show(self, residents: list[_Resident], now: float) -> None:
+        self.free_bytes = max(0, self._memory.free_bytes) if self.shares else None
         in_use = self._in_use(self._roster.directory)
         for resident in residents:
-            resident.host.residence = self._residence(resident, budget, now) if in_use else None
+            host = resident.host
+            # Layers that leave attract no more work, once the advert has withdrawn them and other replicas can take it.
+            withdrawn = host.residence is not None and host.residence.layers is None
+            host.hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
+            host.residence = self._residence(resident, now) if in_use else None
         shown = self.free_bytes, [(host.residence, host.hidden, self.why_empty(host)) for host in self._residents]
         if shown != self._shown:
             self._shown = shown
             self._hosts.changed.emit()
 
-    def _residence(self, resident: _Resident, budget: MemoryBudget, now: float) -> Residence:
-        host, serving, usage = resident.host, resident.host.serving, resident.host.usage
-        loaded = resident.layers == host.served.stage.layers and now - serving.loaded_at >= YOUNG_S
+    def _residence(self, resident: _Resident, now: float) -> Residence:
+        host, replica, usage = resident.host, resident.replica, resident.host.usage
+        movable = self.shares and replica.movable(now)
+        layers, model = replica.assigned if movable else None, self._layout.model(host.digest)
+        protected = resident.turn.protects(model.demand if model else usage.demand, now)
         return Residence(
             usage.demand,
             usage.used,
             usage.keep_s,
-            movable=not (serving.elects or serving.lacking) and now >= resident.failed_until,
-            layers=resident.layers,
-            size_bytes=_assigned_bytes(resident, budget) if resident.layers else 0,
-            young=resident.layers is not None and (not loaded or serving.promised),
-            idle=host.digest in self._decider.idle and resident.decided,
+            movable=movable,
+            layers=layers,
+            size_bytes=replica.assigned_bytes if layers else 0,
+            young=layers is not None and (protected or replica.state in (ReplicaState.LOADING, ReplicaState.MOVING)),
+            idle=host.digest in self._outlook.idle and self._listened(host),
         )
+
+
+def _unsettled(host: ModelHost) -> bool:
+    """Whether a model is only listed, or waits for enough devices: it was just asked for, or a better cut may come with them."""
+    replica = host.serving.replica
+    awaits_cut = not host.gaps.was_whole and replica is not None and replica.cramped
+    return host.usage.dormant or host.usage.asked or awaits_cut
 
 
 def _gaps(host: ModelHost) -> list[LayerRange]:
@@ -271,31 +257,3 @@ def _gaps(host: ModelHost) -> list[LayerRange]:
     offers = [member.advert.offer for member in host.roster.directory.holders(host.digest)]
     staying = [offer.layers for offer in offers if offer.layers is not None and offer.layers == offer.assigned]
     return missing(staying, host.served.spec.whole) if host.served.spec else []
-
-
-def _electing(host: ModelHost) -> bool:
-    return host.serving.elects and host.config.layers is None
-
-
-def _at_rest(resident: _Resident) -> bool:
-    """Whether the model is about to free no memory."""
-    serving = resident.host.serving
-    stays = serving.elects or (serving.assignment is not None and serving.assignment.layers == resident.layers)
-    return serving.in_memory is None or (stays and not resident.host.closing)
-
-
-def _taken_bytes(resident: _Resident, budget: MemoryBudget) -> int:
-    """What the model takes now. An election that is still under way may take everything."""
-    serving = resident.host.serving
-    if _electing(resident.host):
-        return budget.total_bytes
-    held = serving.in_memory
-    return budget.taken_bytes(resident.footprint, held.layers, held.kv_bytes) if held else 0
-
-
-def _assigned_bytes(resident: _Resident, budget: MemoryBudget) -> int:
-    """What the model will take once the assignment is carried out."""
-    serving = resident.host.serving
-    if serving.elects or (serving.assignment is not None and serving.assignment.layers == resident.layers):
-        return _taken_bytes(resident, budget)
-    return resident.footprint.size_bytes(resident.layers) if resident.layers else 0

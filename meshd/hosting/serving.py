@@ -1,17 +1,14 @@
-"""The serving service: finds the model, starts its tokenizer and joins the election for layers.
+"""The serving service: finds the model, starts its tokenizer and runs its replica.
 
 A node is a member and an entry even if it lacks the weights or cannot fit one layer. For a model that is not in the store, it
 fetches the small files from neighbours, and weights only for its assigned layers. If no neighbour has the model, all of it is
 pulled from its source. `reason` explains why a node serves nothing.
-
-On a node with several models, residency assigns the layers, and the election runs pinned to them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -20,18 +17,18 @@ import trio
 from meshd.admission.service import AdmissionService
 from meshd.config import Config
 from meshd.directory import Directory, Roster
-from meshd.election.capacity import check_fit, kv_budget
-from meshd.election.service import ElectionService, read_last_range, write_last_range
-from meshd.errors import EngineFailed, MeshdError, ModelRefused, NotReady, StateError, StoreFull
+from meshd.election.capacity import check_fit
+from meshd.errors import EngineFailed, LocalError, MeshdError, ModelRefused, NotReady, StateError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.hosting import model
 from meshd.hosting.integrity import IntegrityService
-from meshd.hosting.load_stage import LoadingLog, StageLoader, Weights, election_settings, log_worker_line
+from meshd.hosting.load_stage import StageLoader, Weights, election_settings, log_worker_line
 from meshd.hosting.placement import on_processor, place
+from meshd.hosting.replica import NodeMemory, Replica
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
-from meshd.inference.supervisor import OBSERVER, EngineSupervisor, HandOver, Loader
+from meshd.inference.supervisor import HandOver, Loader
 from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
@@ -45,17 +42,8 @@ NEIGHBOURS_S: Final = 3.0  # delay before pulling from the source; discovery tak
 RETRY_S: Final = 10.0
 
 
-@dataclass(frozen=True, slots=True)
-class Assignment:
-    """Layers and their part of the KV reserve. ``pull``: missing weights may come from the model's source."""
-
-    layers: LayerRange
-    kv_bytes: int
-    pull: bool = True
-
-
 class ServingService:
-    """Fills ``served``. Run it in a nursery. ``elects``: the election chooses the layers; else ``assignment`` has them."""
+    """Fills ``served``. Run it in a nursery. ``busy`` says whether answers run through its layers."""
 
     def __init__(
         self,
@@ -69,6 +57,8 @@ class ServingService:
         fetcher: Fetcher,
         admission: AdmissionService,
         hand_over: HandOver,
+        memory: NodeMemory,
+        busy: Callable[[], bool],
     ) -> None:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._epoch, self.served = config, epoch, served
@@ -78,31 +68,20 @@ class ServingService:
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
-        self.supervisor: EngineSupervisor | None = None
-        self._election: ElectionService | None = None
-        self._progress = LoadingLog(log)
+        self._memory, self._busy = memory, busy
+        self.replica: Replica | None = None  # once the model is found
         self._trouble = ""
         self._meet_from = 0.0  # earliest time to request the model from neighbours
-        self.elects = True
-        self.assignment: Assignment | None = None
-        self.loaded_at = 0.0
         self.refusal = ""  # why it has stopped for good
         self.warnings: tuple[str, ...] = ()
         self.pull: tuple[str, float] | None = None  # the stage and progress of a running pull
-        self._in_memory: Assignment | None = None
-        self._loader: StageLoader | None = None
-        self._holding = trio.CancelScope()
         self._found = trio.Event()
 
     @property
     def reason(self) -> str:
         """Why this node serves nothing; "" if no reason is known."""
-        return (
-            self.refusal
-            or self._trouble
-            or self.lacking
-            or (self._election.reason if self._election is not None else "")
-        )
+        election = self.replica.election if self.replica else None
+        return self.refusal or self._trouble or self.lacking or (election.reason if election else "")
 
     @property
     def lacking(self) -> str:
@@ -118,57 +97,14 @@ class ServingService:
         """What the advert shows of this device."""
         if self.lacking or self.refusal:
             return Capability()
-        info = self.served.engine.info if self.served.engine else None
-        speeds = (info.layer_ms_1, info.layer_ms_64) if info else (0.0, 0.0)
-        return Capability(self.placement.device, self.placement.capacity_mb, *speeds)
-
-    @property
-    def in_memory(self) -> Assignment | None:
-        """What is loaded or being loaded, until its engine has ended."""
-        if not self.elects or self.served.local is None:
-            return self._in_memory
-        reserve = kv_budget(self.placement.capacity_mb, election_settings(self._config, self.served.local))
-        if (engine := self.served.engine) is not None:
-            return Assignment(engine.info.layers, min(engine.health().kv_total_bytes or reserve, reserve))
-        return Assignment(self._config.layers, reserve) if self._config.layers else None
-
-    @property
-    def promised(self) -> bool:
-        """True while a peer relies on this node to keep its layers."""
-        return self._election is not None and self._election.elector.promised(trio.current_time())
-
-    def assign(self, assignment: Assignment | None) -> None:
-        """Stop the engine, and load ``assignment`` if there is one."""
-        self.elects, self.assignment = False, assignment
-        self._in_memory = assignment or self._in_memory
-        self._holding.cancel()
-
-    def freeze(self) -> LayerRange | None:
-        """Make the elected layers the assignment, and return them. Does nothing while the election takes a range."""
-        elector, loaded = self._election.elector if self._election else None, self.in_memory
-        if elector is not None and elector.taking is not None:
-            return None
-        if elector is None or elector.held is None or loaded is None:
-            self.assign(None)
-            return None
-        elector.pin(elector.held)
-        self.elects, self.assignment, self._in_memory = False, Assignment(elector.held, loaded.kv_bytes), loaded
-        return elector.held
-
-    def elect(self) -> None:
-        """Let the election choose the layers, beginning with those that are held."""
-        if self.elects:
-            return
-        self.elects, self.assignment, self._in_memory = True, None, None
-        if self._election is None or self._loader is None:
-            self._holding.cancel()
-        else:
-            self._election.elector.pin(None)
-            self._loader.kv_bytes = None
+        return (
+            self.replica.capability if self.replica else Capability(self.placement.device, self.placement.capacity_mb)
+        )
 
     def give_up(self, error: MeshdError) -> None:
         """Record the error that ended `run` in a daemon that goes on."""
         self.refusal, self.served.local, self.served.text = error.message, None, None
+        self.replica = None
         self.served.changed.emit()
 
     async def found(self) -> LocalModel:
@@ -192,9 +128,9 @@ class ServingService:
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve an ``election.*`` stream."""
-        if self._election is None:
+        if self.replica is None or self.replica.election is None:
             raise NotReady("this node takes no part in an election")
-        await self._election.serve_hold(peer, message, stream)
+        await self.replica.election.serve_hold(peer, message, stream)
 
     async def run(self) -> None:
         """Run until cancelled.
@@ -207,10 +143,22 @@ class ServingService:
             self.placement, self.served.local = await place(self._config, served, self.placement), served
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._keep_starting_text, nursery, served)
-            if self._config.layers is None:  # the election may make this node a mere entry, which is ready at once
-                await self._found.wait()
-            self._show()
-            await self._elect(nursery, served)
+            replica = self.replica = Replica(
+                self._roster,
+                self._log,
+                self._links,
+                config=self._config,
+                local=served,
+                placement=self.placement,
+                served=self.served,
+                memory=self._memory,
+                busy=self._busy,
+            )
+            with self._memory.shared_with(replica):
+                if self._config.layers is None:  # the election may make this node a mere entry, which is ready at once
+                    await self._found.wait()
+                self.served.changed.emit()
+                await self._elect(nursery, served, replica)
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
         """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
@@ -237,7 +185,7 @@ class ServingService:
         while True:
             final = await self._start_text(nursery, served)
             self._found.set()
-            self._show()
+            self.served.changed.emit()
             if final:
                 return
             await trio.sleep(RETRY_S)
@@ -309,21 +257,25 @@ class ServingService:
         self._trouble = error.message
         self._log.emit("failed", level="error", reason=error.message)
 
-    async def _elect(self, nursery: trio.Nursery, served: LocalModel) -> None:
+    async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica) -> None:
         """Take part in the election of this model's ranges, until cancelled."""
         if self.lacking:
             await self._await_engine(nursery, served)
+            replica.placement = self.placement
         if self._config.layers is not None:
             settings = election_settings(self._config, served)
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
-        while True:
-            with trio.CancelScope() as self._holding:
-                await (self._hold(nursery, served) if self.elects or self.assignment else trio.sleep_forever())
-            self._election, self._in_memory = None, self.assignment
-            self.served.engine = self.served.claim = None
-            if self.served.stage.state != "failed" or self.assignment:
-                self.served.stage = OBSERVER
-            self._show()
+        loader = StageLoader(
+            self._config,
+            served,
+            self.placement,
+            nursery,
+            weights=Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica)),
+            integrity=self.integrity,
+            roster=self._roster,
+            kv_bytes=replica.kv_bytes,
+        )
+        await replica.run(partial(self._load, self._admission.proving(loader)), self._hand_over, self._epoch)
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Stay an entry until the engine is installed (`engine_supply`)."""
@@ -333,43 +285,7 @@ class ServingService:
         self.placement = await place(self._config, served, self.placement)
         if self.served.text is None:  # a vocabulary that only the engine reads
             nursery.start_soon(self._keep_starting_text, nursery, served)
-        self._show()
-
-    async def _hold(self, workers: trio.Nursery, served: LocalModel) -> None:
-        """Run the election and its engines, until cancelled."""
-        spec, settings, assignment = served.spec, election_settings(self._config, served), self.assignment
-        pulls = not self._config.offline and (assignment is None or assignment.pull)
-        weights = Weights(self._fetcher, self._pull if pulls else None)
-        self._loader = StageLoader(
-            self._config,
-            served,
-            self.placement,
-            workers,
-            weights=weights,
-            integrity=self.integrity,
-            roster=self._roster,
-        )
-        self._loader.kv_bytes = assignment.kv_bytes if assignment else None
-        generation = self.supervisor.generation if self.supervisor else 0
-        load = partial(self._load, self._admission.proving(self._loader))
-        self.supervisor = EngineSupervisor(load, self._show, self._hand_over)
-        self.supervisor.generation = generation
-        self._election = ElectionService(
-            self._roster,
-            self._log,
-            self._links,
-            spec=spec,
-            settings=settings,
-            epoch=self._epoch,
-            pinned=assignment.layers if assignment else self._config.layers,
-            resume=read_last_range(self._config.state, spec.digest),
-            supervisor=self.supervisor,
-            remember=partial(write_last_range, self._config.state, spec.digest),
-        )
-        self._election.changed.subscribe(self._show)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.supervisor.run)
-            await self._election.run()
+        self.served.changed.emit()
 
     async def _load(
         self, load: Loader, layers: LayerRange, generation: int, progress: Callable[[str, float], None]
@@ -383,14 +299,10 @@ class ServingService:
             on_failure.pop_all()
         return engine
 
-    def _show(self) -> None:
-        if self.supervisor is not None and self._election is not None:
-            if self.supervisor.engine is not self.served.engine:
-                self.loaded_at = trio.current_time()
-            self.served.engine, self.served.stage = self.supervisor.engine, self.supervisor.held
-            self.served.claim = self._election.claim
-            self._progress.look(self.served.stage.loading, trio.current_time())
-        self.served.changed.emit()
+    async def _pull_layers(self, replica: Replica, name: str, layers: LayerRange) -> None:
+        if not replica.may_pull:
+            raise LocalError(f"a request starts no download; `meshd pull {name}` does")
+        await self._pull(name, layers)
 
     async def _pull(self, name: str, layers: LayerRange | None = None) -> None:
         def on_line(line: str) -> None:

@@ -163,6 +163,7 @@ class ThisNode:
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
+                *(warning for each in hosts for warning in each.serving.integrity.warnings),
                 *self._supply.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,
@@ -189,7 +190,7 @@ class ThisNode:
             draining=self.draining.reason or ("being unloaded" if host.closing else ""),
             named=host.config.model is not None,
             found=host.served.local is not None,
-            pinned=host.config.layers is not None or not (host.serving.elects or why),
+            pinned=host.config.layers is not None or (self.residency.shares and not why),
             why=why,
         )
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from meshd.vocabulary import MB, Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, Offer
 
 
@@ -26,7 +28,9 @@ def spec(
 
 
 def hash_spec(layers: int, layer_mb: int) -> ModelSpec:
-    return spec((float(layer_mb),) * layers, embed_mb=0, head_mb=0, tied=False)
+    """As in the rehearsal model, a token costs next to nothing."""
+    sized = spec((float(layer_mb),) * layers, embed_mb=0, head_mb=0, tied=False)
+    return replace(sized, hidden_size=16, kv_bytes_per_token_layer=16)
 
 
 def node(number: int) -> NodeId:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -17,7 +18,7 @@ from meshd.election.capacity import (
     measured_capacity_mb,
     weight_budget,
 )
-from meshd.election.plan import plan
+from meshd.election.forecast import one_more, plan
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -176,13 +177,27 @@ def test_a_device_too_small_for_one_layer_hears_how_many_mb_are_missing() -> Non
 
 
 def test_two_to_one_speeds_with_equal_memory_give_two_to_one_layers() -> None:
-    got = plan(spec(), [300, 300], S, speeds=[2, 1])
+    got = plan(replace(spec(), context=2048), [300, 300], S, speeds=[2, 1])
     widths = [len(seat.layers) for seat in got.seats if seat.layers]
     assert got.covered
     assert abs(widths[0] - 20) <= 1
     assert sum(widths) == 30
     three = plan(hash_spec(40, 100), [2000] * 3, S, speeds=[1, 1, 2])
     assert [len(seat.layers) for seat in three.seats if seat.layers] == [12, 12, 16], "16 is all the memory allows"
+
+
+@pytest.mark.parametrize("capacities", [[300, 300], [320, 180], [260, 200, 120], [300, 150, 90]])
+def test_the_cut_holds_nearly_what_all_free_memory_could(capacities: list[int]) -> None:
+    model = replace(spec(), context=100_000)
+    got = plan(model, capacities, S, speeds=[1, 9, 3])
+    free_mb = sum(capacities) - sum(seat.weight_mb for seat in got.seats)
+    assert got.context >= 0.8 * free_mb * MB / (30 * model.kv_bytes_per_token_layer)
+
+
+def test_one_more_device_adds_context_and_two_more_a_replica() -> None:
+    two, three = plan(spec(), [200, 200], S), one_more(spec(), [200, 200], S)
+    assert two.context < three.context == spec().context
+    assert (three.replicas, one_more(spec(), [200] * 3, S).replicas) == (1, 2)
 
 
 def test_a_budget_comes_before_a_speed() -> None:
@@ -217,14 +232,15 @@ def test_a_room_too_small_says_how_many_mb_short_and_that_much_more_covers() -> 
 
 
 def test_without_one_device() -> None:
-    got = plan(spec(), [200, 200, 200], S, without=None)
+    brief = replace(spec(), context=2048)  # two devices hold that, so the third is a replica
+    got = plan(brief, [200, 200, 200], S, without=None)
     sole = next(seat.index for seat in got.seats if seat.layers in got.single)
-    broken = plan(spec(), [200, 200, 200], S, without=sole)
+    broken = plan(brief, [200, 200, 200], S, without=sole)
     assert broken.missing == got.single
     assert broken.short_mb > 0
     assert len(broken.seats) == 2
     spare = next(seat.index for seat in got.seats if seat.layers not in got.single)
-    assert plan(spec(), [200, 200, 200], S, without=spare).covered
+    assert plan(brief, [200, 200, 200], S, without=spare).covered
 
 
 def test_two_hundred_devices_in_one_instant_meet_every_target() -> None:

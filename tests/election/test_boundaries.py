@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.election.capacity import Participant, Sizes, check_fit
-from meshd.election.plan import plan
+from meshd.election.forecast import plan
 from meshd.election.rebalance import best_move
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit

@@ -31,6 +31,13 @@ def test_a_balanced_room_rests() -> None:
         assert move(mine, *(d for d in room if d is not mine)) is None
 
 
+def test_no_move_for_speed_shortens_the_longest_conversation() -> None:
+    fast, slow = device(1, (0, 15), 260), device(2, (15, 30), 260, layer_ms=3.0)
+    spare = device(3, (0, 15), 200, layer_ms=90.0)  # it answers while the fast one reloads
+    assert best_move(Sizes(replace(spec(), context=512)), fast, [slow, spare], S, cooled=True).why == "slow"
+    assert move(fast, slow, spare) is None
+
+
 def test_a_spare_replica_fills_a_gap_even_before_it_has_cooled() -> None:
     got = move(device(1, (0, 15)), device(2, (0, 15)), cooled=False)
     assert got is not None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -48,7 +48,9 @@ def test_the_worker_computes_what_the_digest_promises(
                 Placement(1000),
                 nursery,
                 weights=Present(),  # type: ignore[arg-type]  # all of it that is asked here
+                integrity=AsyncMock(),
                 roster=Roster(ME),
+                kv_bytes=lambda: 1 << 20,
             )
             await loader(LayerRange(0, 2), 1, lambda _what, _share: None)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -11,12 +13,14 @@ import trio.testing
 
 from meshd.config import Config
 from meshd.directory import Directory, Member
+from meshd.election.layout import Layout, RoomModel
 from meshd.errors import EngineFailed, LocalError, ModelNotFound, ModelRefused, StoreFull
-from meshd.hosting.serving import Assignment, ServingService, rooms_digest
+from meshd.hosting.replica import NodeMemory
+from meshd.hosting.serving import ServingService, rooms_digest
 from meshd.inference.served import ServedModel
 from meshd.inference.text.client import TextEngine
 from meshd.models.store import LocalModel
-from meshd.vocabulary import Endpoint, NodeStatus
+from meshd.vocabulary import MB, Demand, Endpoint, NodeStatus
 from tests.election.specs import advert, node, spec
 from tests.fakes.adverts import advert_with
 from tests.fakes.services import FakeLog, FakeRoster
@@ -41,8 +45,10 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
         epoch=1,
         served=ServedModel(),
         fetcher=fetcher,
-        admission=None,
+        admission=SimpleNamespace(proving=lambda loader: loader, forget_qspec=None),
         hand_over=None,
+        memory=NodeMemory(config),
+        busy=lambda: False,
     )
 
 
@@ -116,6 +122,7 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
 
     async def main() -> ServingService:
         serving = a_serving(Config(state_dir=tmp_path))
+        serving.integrity = AsyncMock()
         serving._find = found  # type: ignore[method-assign]
         serving._elect = lambda *_: trio.sleep_forever()  # type: ignore[assignment,method-assign]
         with trio.move_on_after(60):
@@ -139,13 +146,26 @@ def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch,
     async def fetch(*_args):
         raise ModelNotFound("no neighbour has it")
 
+    async def found():
+        return local
+
+    async def started(*_args):
+        return True
+
     async def main():
-        room = Directory(node(1)).replace([Member(advert(1, 200))])
-        serving = a_serving(Config(state_dir=tmp_path), SimpleNamespace(fetch=fetch), lambda: room)
-        serving._admission = SimpleNamespace(proving=lambda loader: loader)
-        serving.assign(Assignment(local.spec.whole, 1, pull=allowed))
-        with trio.move_on_after(5):
-            await serving._elect(None, local)
+        room = Directory(node(1)).replace([Member(replace(advert(1, 1000), free_bytes=800 * MB))])
+        serving = a_serving(
+            Config(state_dir=tmp_path, capacity_mb=1000, device="cpu"), SimpleNamespace(fetch=fetch), lambda: room
+        )
+        serving.integrity = AsyncMock()
+        serving._find, serving._start_text = found, started
+        waiting = RoomModel("d", 30, frozenset({node(1)}), None, Demand.WAITING)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serving.run)
+            await trio.sleep(1)
+            serving.replica.see(Layout((waiting,), frozenset(), {node(1): 800 * MB}), asked=allowed)
+            await trio.sleep(5)
+            nursery.cancel_scope.cancel()
         assert "weights are missing" in serving.served.stage.reason
 
     monkeypatch.setattr("meshd.hosting.model.fetch", pull)

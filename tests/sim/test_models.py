@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from meshd.cli.common import lines
+from meshd.election.demand import SWITCH_S
 from meshd.errors import CallerError, Conflict, LocalError, ModelNotFound, ModelRefused
 from meshd.hosting import kept_models
 from meshd.models.hash_model import parse_hash_model
@@ -45,11 +46,10 @@ async def test_the_third_model_takes_the_place_of_the_longest_unused(script):
     assert await names(n3, "/api/ps") == ["hash:12", "hash:11"]
     assert await names(n3, "/v1/models") == await names(n3, "/api/tags") == ["hash:12", "hash:11", "hash:10"]
     assert (await call(n3, "/status"))["models"][2]["state"] == "idle"
-    assert (await script.ask(n3, C, deadline_s=2.0)).error == "deadline_exceeded"
+    assert (await script.ask(n3, C, deadline_s=0.2)).error == "deadline_exceeded"
 
     await script.answered(n3, C)
     assert replicas(script) == [0, 1, 1]
-    assert min(at for at, _, event in script.room.changes if event["ev"] == "unload") > script.room.changes[0][0] + 60
     assert (await call(n4, "/readyz"))["status"] == "ready"
     assert not [each for each in (await call(n4, "/mesh/room"))["findings"] if each["severity"] == "error"]
     assert not [line for line in script.room.trace if "gap_critical" in line]
@@ -71,10 +71,10 @@ async def test_three_busy_models_take_turns_in_memory_for_two(script):
         async with trio.open_nursery() as nursery:
             for device, layers in zip(devices, SIZES, strict=False):
                 nursery.start_soon(keep_asking, script, device, layers, waits[layers])
-    assert all(len(each) > 10 and max(each) < 70 for each in waits.values())
+    assert all(len(each) > 10 and max(each) < 20 for each in waits.values())
     loads = [at for at, _, event in script.room.changes if event["ev"] == "load" and event["layers"][0] == 0]
     assert len(loads) > 3
-    assert all(third - first > 60 for first, third in zip(loads, loads[2:], strict=False))
+    assert all(third - first > SWITCH_S for first, third in zip(loads, loads[2:], strict=False))
 
 
 @story

@@ -19,7 +19,7 @@ from tests.sim.whole.room import LAYER_MB, Room, ask
 from tests.sim.whole.script import Plan, Script, run
 
 SIZES: Final = (12, 11, 10)  # the layers of each model
-PATIENCE_S: Final = 140.0  # two young models may be in the way, one after the other
+PATIENCE_S: Final = 60.0  # two other models may have their turn first
 
 
 def flag(layers: int) -> str:

@@ -147,7 +147,8 @@ class Room:
         device, layers = self.devices[name], LayerRange(*fields["layers"])
         if device.layers != layers or device.disk.wrong:
             return  # it never served them: what was loaded beside is given up
-        supervisor = device.daemon.hosts.first.serving.supervisor if device.daemon else None
+        replica = device.daemon.hosts.first.serving.replica if device.daemon else None
+        supervisor = replica.supervisor if replica else None
         beside = supervisor._beside if supervisor else None
         kept = beside.info.layers if beside is not None else None
         now = trio.current_time()

@@ -12,7 +12,7 @@ A node advertises its age once, when it sees the conflict. So all nodes compare 
 from __future__ import annotations
 
 from meshd.directory import Directory
-from meshd.residency.layout import working
+from meshd.election.layout import working
 from meshd.vocabulary import Offer
 
 

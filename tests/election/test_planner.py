@@ -1,18 +1,27 @@
-"""Which models are resident. A layer takes 1 MB, and a model is named by its number of layers."""
+"""The planner. A layer takes 1 MB, and a model is named by its number of layers."""
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from meshd.election.assign import assign
+from meshd.election.budget import Footprint, budget_bytes, kv_shares
+from meshd.election.capacity import Participant
+from meshd.election.forecast import plan_models
+from meshd.election.layout import EMPTY, Layout, ModelPart, RoomModel
+from meshd.election.outlook import PATIENCE_S, Outlook
+from meshd.election.planner import if_asked, plan
+from meshd.election.settings import ElectionSettings
+from meshd.kv_budget import tokens_held
 from meshd.models.hash_model import HashModel
-from meshd.residency.arrange import arrange, loadable
-from meshd.residency.budget import Footprint, MemoryBudget
-from meshd.residency.decider import PATIENCE_S, STEADY_S, Decider
-from meshd.residency.layout import Layout, ModelPart, RoomModel
 from meshd.vocabulary import MB, Demand, LayerRange
+from tests.election.specs import spec
+from tests.election.test_assign import random_room
 
+S = ElectionSettings()
 NODES = "abcde"
 
 
@@ -37,10 +46,41 @@ def replicas(layout):
     return [each.replicas(layout.parts) for each in layout.models]
 
 
+def can_load(layout, wanted):
+    return if_asked(layout, wanted, S) is not None
+
+
+def test_one_model_is_planned_as_released_nodes_elect_it():
+    rng = Random(3)
+    for _ in range(500):
+        only, devices = random_room(rng)
+        layout = EMPTY.resolved(Footprint(only), devices, frozenset(device.node_id for device in devices))
+        elected = {node: each.layers for node, each in assign(only, devices, S).items() if each.layers}
+        assert {part.node: part.layers for part in plan(layout, S).parts - layout.parts} == elected
+
+
+def test_widths_follow_speed_beside_another_model():
+    devices = {node: Participant(node, 30, layer_ms) for node, layer_ms in (("a", 1.0), ("b", 2.0))}
+    layout = room([24, 24], [model(30, devices=devices), model(2, devices=devices)])
+    assert {part.node: len(part.layers) for part in plan(layout, S).parts if part.digest == "30"} == {"a": 20, "b": 10}
+
+
+def test_a_device_with_one_model_helps_to_cover_it():
+    helped = model(12, nodes="a", devices={"z": Participant("z", 8, 1.0)}, exclusive=frozenset("z"))
+    assert replicas(plan(room([6], [helped]), S)) == [1]
+
+
+def test_memory_beyond_the_target_is_left_to_kv_but_no_device_stays_empty():
+    goal = plan(room([20] * 5, [model(8), model(7)]), S)
+    assert {part.node for part in goal.parts} == set(NODES)
+    assert min(replicas(goal)) >= 2
+    assert len(goal.parts) == 5
+
+
 def test_every_model_is_covered_before_any_gets_a_replica():
     models = [model(8), model(7, Demand.BUSY), model(6)]
-    assert replicas(arrange(room([8, 8, 8], models), 2)) == [1, 1, 1]
-    assert replicas(arrange(room([8, 8, 8, 8], models), 2)) == [1, 2, 1]
+    assert replicas(plan(room([8, 8, 8], models), S)) == [1, 1, 1]
+    assert replicas(plan(room([8, 8, 8, 8], models), S)) == [1, 2, 1]
 
 
 @pytest.mark.parametrize(
@@ -57,46 +97,62 @@ def test_every_model_is_covered_before_any_gets_a_replica():
     ],
 )
 def test_which_model_makes_room(first, second, wanted, after):
-    assert replicas(arrange(room([8, 8], [first, second, model(6, wanted)], whole("a", 8), whole("b", 7)), 2)) == after
+    assert replicas(plan(room([8, 8], [first, second, model(6, wanted)], whole("a", 8), whole("b", 7)), S)) == after
 
 
 def test_a_young_spare_is_waited_for_rather_than_a_model_evicted():
     parts = whole("a", 8, young=True), whole("b", 8, young=True), whole("c", 7)
     before = room([8, 8, 8], [model(8), model(7), model(6, Demand.OVERDUE)], *parts)
-    assert arrange(before, 2).parts == before.parts
+    assert plan(before, S).parts == before.parts
 
 
 def test_a_replica_that_does_not_serve_yet_makes_no_other_spare():
     before = room([8, 8], [model(8), model(7)], whole("a", 8), whole("b", 8, young=True, serving=False))
-    assert arrange(before, 2).parts == before.parts
+    assert plan(before, S).parts == before.parts
 
 
 def test_a_model_in_use_takes_the_second_replica_of_an_unused_one():
     parts = whole("a", 8), whole("b", 8), whole("c", 7)
-    assert replicas(arrange(room([8, 8, 8], [model(8), model(7, Demand.RECENT)], *parts), 2)) == [1, 2]
-    assert replicas(arrange(room([8, 8, 8], [model(8, Demand.RECENT), model(7, Demand.BUSY)], *parts), 2)) == [2, 1]
+    assert replicas(plan(room([8, 8, 8], [model(8), model(7, Demand.RECENT)], *parts), S)) == [1, 2]
+    assert replicas(plan(room([8, 8, 8], [model(8, Demand.RECENT), model(7, Demand.BUSY)], *parts), S)) == [2, 1]
 
 
 def test_nothing_leaves_for_a_model_that_cannot_fit():
     before = room([8, 8], [model(8), model(17, Demand.OVERDUE)], whole("a", 8), whole("b", 8))
-    assert not loadable(before, before.models[1])
-    assert arrange(before, 2) == before
+    assert not can_load(before, before.models[1])
+    assert plan(before, S) == before
 
 
 def test_further_processes_are_paid_from_the_weights():
     one = footprint(100, worker_bytes=330 * MB, tokenizer_bytes=80 * MB)
-    assert MemoryBudget.of(1000, 0.2, [one]).total_bytes - one.worker_bytes == 800 * MB
-    budget = MemoryBudget.of(1000, 0.2, [one, one])
-    assert budget.total_bytes - 2 * one.worker_bytes == (800 - 330 - 80) * MB
-    assert budget.kv_bytes(one, one.spec.whole) == 100 * MB
+    assert budget_bytes(1000, S, [one]) - one.worker_bytes == 800 * MB
+    assert budget_bytes(1000, S, [one, one]) - 2 * one.worker_bytes == (800 - 330 - 80) * MB
+
+
+def test_all_that_weights_leave_is_kv_and_models_get_equally_many_tokens():
+    small = spec()
+    parts = [(small, small.whole), (replace(small, context=100_000), LayerRange(20, 30))]
+    assert kv_shares(1000, S, 300 * MB, parts[:1]) == [500 * MB]
+    for free_mb, reached in ((0, False), (300, True)):
+        shares = kv_shares(1000, S, free_mb * MB, parts)
+        assert 0 <= (200 + free_mb) * MB - sum(shares) <= 2
+        short, long = (tokens_held(*part, each) for part, each in zip(parts, shares, strict=True))
+        assert (short == small.context < long) if reached else (short == long)
+
+
+def test_an_idle_model_has_the_context_that_it_would_hold():
+    prints = [Footprint(replace(spec(), name=name, digest=name)) for name in "xy"]
+    first, second = plan_models(prints, [350], S)
+    assert (first.state, second.state) == ("loaded", "idle")
+    assert first.context == second.context == tokens_held(spec(), spec().whole, int(93.5 * MB))
 
 
 def test_a_peer_that_does_not_take_its_step_is_planned_around():
-    layout, decider = room([9, 8], [model(8, Demand.WAITING), model(7)]), Decider("b", 2)
-    assert decider.decide(layout, 0.0) is None
-    assert decider.decide(layout, STEADY_S) == {"7": LayerRange(0, 7)}
-    assert decider.decide(layout, PATIENCE_S) is None
-    assert decider.decide(layout, PATIENCE_S + STEADY_S) == {"8": LayerRange(0, 8)}
+    layout, outlook = room([9, 8], [model(8, Demand.WAITING), model(7)]), Outlook("b", S)
+    outlook.see(layout, 0.0)
+    assert outlook.goal.of_node("b") == {"7": LayerRange(0, 7)}
+    outlook.see(layout, PATIENCE_S)
+    assert outlook.goal.of_node("b") == {"8": LayerRange(0, 8)}
 
 
 @settings(max_examples=60, deadline=None)
@@ -117,12 +173,12 @@ def test_nodes_that_act_one_by_one_come_to_rest_and_serve_who_waits(capacities, 
         fits = (
             sum(mb for node, mb in zip(NODES, capacities, strict=False) if node in waiting.nodes) >= waiting.num_layers
         )
-        assert bool(waiting.replicas(layout.parts)) == fits == loadable(layout, waiting)
+        assert bool(waiting.replicas(layout.parts)) == fits == can_load(layout, waiting)
 
 
 def at_rest(layout, rng):
-    for _ in range(40):
-        goal = arrange(layout, 2)
+    for _ in range(80):
+        goal = plan(layout, S)
         moving = [node for node in layout.free_bytes if goal.of_node(node) != layout.of_node(node)]
         if not moving:
             return layout
@@ -134,5 +190,6 @@ def at_rest(layout, rng):
                 assert all(part in goal.parts for part in layout.movable(each) if part.young)
         node = rng.choice(moving)
         old, new = ([part for part in side.parts if part.node == node] for side in (layout, goal))
-        layout = layout.changed(without=old, adding=new)
+        leaving = set(old) - set(new)  # a node withdraws first, and plans again before it claims
+        layout = layout.changed(without=leaving) if leaving else layout.changed(adding=set(new) - set(old))
     raise AssertionError("the room does not come to rest")

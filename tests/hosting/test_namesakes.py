@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.residency.namesakes import prevailing
+from meshd.hosting.namesakes import prevailing
 from meshd.vocabulary import LayerRange, Offer
 
 

@@ -1,14 +1,20 @@
-"""The room's layout, as the adverts show it: the models with their demand, the parts that nodes hold, and free memory. Pure."""
+"""The planner's input and output: the models with their demand, the parts that nodes hold, and free memory. Pure.
+
+A node either *shares* its memory, or is *exclusive* to its only model. One that shares advertises its free bytes, and gives parts
+up for other models. All the memory of an exclusive node is that model's anyway, so its capacity says enough.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.election.assign import counts
-from meshd.residency.budget import Footprint
-from meshd.vocabulary import Demand, LayerRange, NodeId, NodeStatus
+from meshd.election.budget import Footprint
+from meshd.election.capacity import Participant
+from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -22,11 +28,15 @@ class ModelPart:
     movable: bool = True
     young: bool = True
     serving: bool = False
+    why: str = field(default="stay", compare=False)  # see `Decision`
 
 
 @dataclass(frozen=True, slots=True)
 class RoomModel:
-    """A model of the room. ``nodes`` may be assigned layers of it. ``footprint`` is None if this node lacks the model.
+    """A model of the room. ``footprint`` is None if this node lacks the model.
+
+    ``devices`` serve it, with their capacity and speed. Of them, ``nodes`` share their memory and may be assigned layers now, and
+    ``exclusive`` ones have no other model.
 
     ``position`` is its earliest place among a node's models. ``dedicated``: a node serves it that cannot ask for it to be loaded
     again (a released one), so it stays.
@@ -40,6 +50,8 @@ class RoomModel:
     used: int = 0
     position: int = 0
     dedicated: bool = False
+    devices: Mapping[NodeId, Participant] = field(default_factory=dict)
+    exclusive: frozenset[NodeId] = frozenset()
 
     def replicas(self, parts: Iterable[ModelPart]) -> int:
         """The replicas of its thinnest layer."""
@@ -48,7 +60,7 @@ class RoomModel:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """``free_bytes`` lists the nodes whose parts may change."""
+    """``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are."""
 
     models: tuple[RoomModel, ...]
     parts: frozenset[ModelPart]
@@ -56,15 +68,36 @@ class Layout:
 
     def changed(self, *, without: Collection[ModelPart] = (), adding: Collection[ModelPart] = ()) -> Layout:
         free = dict(self.free_bytes)
-        for part in without:
-            free[part.node] += part.size_bytes
-        for part in adding:
-            free[part.node] -= part.size_bytes
+        for parts, sign in ((without, 1), (adding, -1)):
+            for part in parts:
+                if part.node in free:
+                    free[part.node] += sign * part.size_bytes
         return Layout(self.models, self.parts.difference(without).union(adding), free)
 
     def fixing(self, nodes: Collection[NodeId]) -> Layout:
         """The layout in which these nodes stay as they are."""
         return Layout(self.models, self.parts, {key: free for key, free in self.free_bytes.items() if key not in nodes})
+
+    def model(self, digest: str) -> RoomModel | None:
+        return next((model for model in self.models if model.digest == digest), None)
+
+    def resolved(self, footprint: Footprint, devices: Iterable[Participant], exclusive: frozenset[NodeId]) -> Layout:
+        """The layout in which one model's ranges are those that its election expects, after it has weighed the claims."""
+        spec, known = footprint.spec, {device.node_id: device for device in devices}
+        old = self.model(spec.digest) or RoomModel(spec.digest, spec.num_layers, frozenset(), footprint)
+        model = replace(old, footprint=footprint, devices=known, exclusive=exclusive.intersection(known))
+        before = {part for part in self.parts if part.digest == spec.digest}
+        stay = {part for part in before if part.node in known and known[part.node].layers == part.layers}
+        new = [
+            ModelPart(node, spec.digest, device.layers, footprint.size_bytes(device.layers), node in model.nodes)
+            for node, device in known.items()
+            if device.layers is not None and all(part.node != node for part in stay)
+        ]
+        models = (*(other for other in self.models if other is not old), model)
+        return replace(self, models=models).changed(without=before - stay, adding=new)
+
+    def part(self, node: NodeId, digest: str) -> ModelPart | None:
+        return next((part for part in self.parts if (part.node, part.digest) == (node, digest)), None)
 
     def movable(self, model: RoomModel) -> list[ModelPart]:
         return sorted(p for p in self.parts if p.digest == model.digest and p.movable and p.node in self.free_bytes)
@@ -72,6 +105,14 @@ class Layout:
     def of_node(self, node: NodeId) -> dict[str, LayerRange]:
         """A node's layers by digest."""
         return {part.digest: part.layers for part in self.parts if part.node == node}
+
+
+EMPTY: Final = Layout((), frozenset(), {})
+
+
+def is_exclusive(advert: Advert) -> bool:
+    """Whether all of a node's memory goes to one model."""
+    return advert.free_bytes is None and len(advert.offers) <= 1
 
 
 def working(directory: Directory) -> list[Member]:
@@ -105,6 +146,8 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> R
         used=max((residence.used for residence in known.values()), default=0),
         position=min(m.advert.focus for m in members),
         dedicated=any(m.advert.offer.residence is None and m.advert.free_bytes is None for m in members),
+        devices={m.node_id: replace(Participant.of(m.advert), layers=None) for m in members},
+        exclusive=frozenset(m.node_id for m in members if is_exclusive(m.advert)),
     )
 
 

@@ -1,0 +1,126 @@
+"""Demand, keep-alive and turn of one model at one node. Pure.
+
+No clocks are compared. When a use of a model begins or ends, the entry gives it a number above all others in the room (a Lamport
+clock). The numbers order the models by their last use, and every node starts its keep-alive timer when it sees a new one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from meshd.vocabulary import MAX_USED, Demand, Residence
+
+BUSY_S: Final = 3.0  # a model stays busy between close requests, so they change no advert
+BRIEF_S: Final = 0.2  # so long while another model waits
+RECENT_S: Final = 60.0
+OVERDUE_S: Final = 2.0  # a short answer of another model ends before its memory is asked for
+SWITCH_S: Final = 3.0  # what a change of model costs beside the load, at most
+LONGEST_TURN_S: Final = 120.0
+
+
+class ModelUsage:
+    """``demand``, ``used`` and ``keep_s`` are what this node advertises, as of the last `update`."""
+
+    def __init__(self, now: float) -> None:
+        self.running = 0
+        self.waiting: list[float] = []  # since when each request has waited for the model to load
+        self.demand, self.used = Demand.KEPT, 0
+        self.keep_s: float | None = None
+        self.ended_at = -math.inf
+        self._asked_s: float | None = None
+        self._newest = Residence()  # the last use in the room
+        self._idle_since = now
+        self._busy_until = self._numbered_at = -math.inf
+        self.asked = False  # somebody told the room to serve it, and it is not covered yet
+        self.dormant = False  # it is only listed, and nobody has used it since
+
+    def ask(self) -> None:
+        """The model was just asked for: it waits for memory as a request does."""
+        self.asked, self.dormant = True, False
+
+    def served(self, now: float) -> None:
+        """The model that was asked for is covered. That counts as a use."""
+        self.asked = False
+        self.ended(self._asked_s, now)
+
+    def rest(self) -> None:
+        """The model is only listed: it stays unloaded until its first request."""
+        self.asked, self.dormant = False, True
+
+    def ended(self, keep_s: float | None, now: float) -> None:
+        """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
+        self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S
+
+    def left_s(self, default_s: float, now: float) -> float:
+        """Seconds until the keep-alive is over."""
+        if self._busy(now):
+            return default_s if self._asked_s is None else self._asked_s
+        return self._idle_since + (default_s if self._newest.keep_s is None else self._newest.keep_s) - now
+
+    def update(self, others: Iterable[Residence], clock: int, default_s: float, now: float, *, rival: bool) -> None:
+        """``others``: this model at the peers. ``clock``: the highest ``used`` of any model. ``rival``: another one waits."""
+        if rival:
+            self._busy_until = min(self._busy_until, self.ended_at + BRIEF_S)
+        active = self._active(now)
+        begins, ends = (
+            active is Demand.BUSY and self.demand is not active,
+            active is None and self.demand >= Demand.BUSY,
+        )
+        # A rival ends all recent uses at once. Those that have only just got their numbers keep them, and so their order.
+        if begins or (ends and (now - self._numbered_at >= BUSY_S or not rival or self.keep_s != self._asked_s)):
+            self.used, self.keep_s = min(max(clock, self._newest.used) + 1, MAX_USED), self._asked_s
+            self._numbered_at = now
+        newest = max([Residence(used=self.used, keep_s=self.keep_s), *others], key=lambda each: each.used)
+        if newest.used > self._newest.used:
+            self._newest, self._idle_since, self.dormant = newest, now, False
+        if active is not None:
+            self.demand, self.dormant = active, False
+        elif self.dormant or self.left_s(default_s, now) <= 0.0:
+            self.demand = Demand.EXPIRED
+        else:
+            self.demand = Demand.RECENT if now - self.ended_at < RECENT_S else Demand.KEPT
+
+    def _active(self, now: float) -> Demand | None:
+        if self.waiting:
+            return Demand.OVERDUE if now - min(self.waiting) >= OVERDUE_S else Demand.WAITING
+        if self.asked:
+            return Demand.WAITING
+        return Demand.BUSY if self._busy(now) else None
+
+    def _busy(self, now: float) -> bool:
+        return self.running > 0 or now < self._busy_until
+
+
+class ModelTurn:
+    """How long a model that was just loaded keeps its memory against others.
+
+    The turn lasts as long as the change of model took, so at most half of the time goes to loading. It ends early when the model
+    falls idle, unless another one was already waiting when it began: only then do several clients compete.
+    """
+
+    def __init__(self) -> None:
+        self._loading_since: float | None = None
+        self._ends = -math.inf
+        self._contested = False
+
+    @property
+    def pending(self) -> bool:
+        """A load has begun, and the turn has not."""
+        return self._loading_since is not None
+
+    def loading(self, now: float, *, begun: bool) -> None:
+        """Layers are on their way. ``begun``: they are on the disk, where the next load will find them too."""
+        if not begun or self._loading_since is None:
+            self._loading_since = now
+
+    def whole(self, now: float, *, rival: bool) -> None:
+        """The model can answer. ``rival``: another one waits."""
+        if self._loading_since is not None:
+            self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
+            self._loading_since, self._contested = None, rival
+
+    def protects(self, demand: Demand, now: float) -> bool:
+        """``demand`` is the room's for this model."""
+        return now < self._ends and (self._contested or demand >= Demand.BUSY)

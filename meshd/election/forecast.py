@@ -1,0 +1,139 @@
+"""Forecasts for a hypothetical room: assignments, gaps, context, and the effect of one device less or more.
+
+Serves ``meshd plan`` and ``meshd doctor``. ``short_mb`` is the capacity (weights and KV) that one more device would need to fill
+all gaps. ``context`` is the longest conversation, in tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from meshd.election import planner
+from meshd.election.assign import Decision, assign, context_of, counts, runs_at_most
+from meshd.election.budget import Footprint, budget_bytes
+from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms
+from meshd.election.layout import Layout, RoomModel
+from meshd.election.settings import ElectionSettings
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class Seat:
+    """What one device of the planned room does. ``index`` is its place in the list that was given, from 0."""
+
+    index: int
+    capacity_mb: float
+    layers: LayerRange | None
+    weight_mb: float
+    why: str
+    short_mb: int
+
+
+@dataclass(frozen=True, slots=True)
+class RoomPlan:
+    """``single``: layers that one device alone holds."""
+
+    seats: tuple[Seat, ...]
+    missing: tuple[LayerRange, ...]
+    single: tuple[LayerRange, ...]
+    short_mb: int
+    context: int
+    replicas: int
+
+    @property
+    def covered(self) -> bool:
+        return not self.missing
+
+
+@dataclass(frozen=True, slots=True)
+class ModelPlan:
+    """``state``: loaded, idle (a request loads it in place of others) or too large. ``layers``: by device, counted from 0."""
+
+    name: str
+    state: str
+    replicas: int
+    layers: dict[int, LayerRange]
+    context: int
+
+
+def plan(
+    spec: ModelSpec,
+    capacities_mb: Sequence[float],
+    settings: ElectionSettings,
+    *,
+    speeds: Sequence[float] = (),
+    without: int | None = None,
+) -> RoomPlan:
+    """Return the assignment for devices that start together. ``speeds`` are relative, 1 by default.
+
+    ``without`` removes that device afterwards, before any rebalancing.
+    """
+    devices = _devices(capacities_mb, speeds)
+    decisions = assign(spec, devices, settings)
+    sizes = Sizes(spec)
+    seats = [_seat(sizes, i, device, decisions[device.node_id]) for i, device in enumerate(devices)]
+    if without is not None:
+        del seats[without]
+    held = [seat.layers for seat in seats if seat.layers is not None]
+    replicas = counts(held, spec.num_layers)
+    missing = runs_at_most(replicas, 0)
+    single = runs_at_most([abs(count - 1) for count in replicas], 0)
+    tokens = [(seat.layers, sizes.tokens(seat.layers, seat.capacity_mb)) for seat in seats if seat.layers is not None]
+    context, short = context_of(tokens, spec.num_layers), short_mb(sizes, missing, settings)
+    return RoomPlan(tuple(seats), tuple(missing), tuple(single), short, context, min(replicas))
+
+
+def one_more(spec: ModelSpec, capacities_mb: Sequence[float], settings: ElectionSettings) -> RoomPlan:
+    """The plan with one more device like the largest. Its ``context`` and ``replicas`` say what that would add."""
+    return plan(spec, [*capacities_mb, max(capacities_mb, default=0)], settings)
+
+
+def plan_models(
+    footprints: Sequence[Footprint],
+    capacities_mb: Sequence[float],
+    settings: ElectionSettings,
+    *,
+    speeds: Sequence[float] = (),
+    without: int | None = None,
+) -> list[ModelPlan]:
+    """Return what devices that all serve all these models hold before the first request. The options are those of `plan`."""
+    devices = {device.node_id: device for device in _devices(capacities_mb, speeds)}
+    nodes = list(devices)
+    models = tuple(
+        RoomModel(each.spec.digest, each.spec.num_layers, frozenset(nodes), each, position=position, devices=devices)
+        for position, each in enumerate(footprints)
+    )
+    free = {node: budget_bytes(device.capacity_mb, settings, footprints) for node, device in devices.items()}
+    layout = Layout(models, frozenset(), free)
+    while (after := planner.plan(layout, settings)) != layout:
+        layout = after
+    if without is not None:
+        left = frozenset(part for part in layout.parts if part.node != nodes[without])
+        layout = replace(layout.fixing([nodes[without]]), parts=left)
+    plans = []
+    for footprint, model in zip(footprints, models, strict=True):
+        covered, replicas = planner.if_asked(layout, model, settings), model.replicas(layout.parts)
+        state = "loaded" if replicas else "idle" if covered else "too large"
+        layers = {nodes.index(part.node): part.layers for part in layout.movable(model)}
+        context = planner.context_in(covered, model, settings) if covered else 0
+        plans.append(ModelPlan(footprint.spec.name, state, replicas, layers, context))
+    return plans
+
+
+def _devices(capacities_mb: Sequence[float], speeds: Sequence[float]) -> list[Participant]:
+    return [
+        Participant(NodeId(f"{i:032x}"), capacity, sane_ms(1 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1))
+        for i, capacity in enumerate(capacities_mb)
+    ]
+
+
+def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSettings) -> int:
+    """The capacity in MB that would hold the missing ranges, each on a device of its own."""
+    return sum(capacity_for(sizes.bytes(gap.start, gap.end), settings) for gap in missing)
+
+
+def _seat(sizes: Sizes, index: int, device: Participant, decision: Decision) -> Seat:
+    layers = decision.layers
+    weight_mb = sizes.bytes(layers.start, layers.end) / MB if layers else 0.0
+    return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb)

@@ -1,0 +1,236 @@
+"""The planner: from members, models and demand to who holds what. Pure and deterministic.
+
+Every node computes the plan from the same adverts, and each model's election carries out the node's own part of it. A room of one
+model takes the same steps; there, nothing is ever in the way.
+
+1. Models whose keep-alive is over leave.
+2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then spare replicas. While it
+   cannot answer yet, it is divided anew if that makes conversations longer.
+3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
+   model leaves too, once its running answers have ended.
+4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
+5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
+
+`assign` cuts the layers in every step. A young part never leaves: a model that needs its memory waits, so that no worse victim is
+chosen instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain
+from typing import Final
+
+from meshd.election.assign import Decision, assign, context_of, counts, one_replica, rendezvous
+from meshd.election.budget import Footprint, kv_shares
+from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
+from meshd.election.layout import Layout, ModelPart, RoomModel
+from meshd.election.settings import ElectionSettings
+from meshd.kv_budget import tokens_held
+from meshd.vocabulary import Demand, NodeId
+
+MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room
+
+
+def plan(layout: Layout, settings: ElectionSettings) -> Layout:
+    """Return the layout that the room should move to; an equal one if it is at rest."""
+    wanted = sorted((m for m in layout.models if m.demand > Demand.EXPIRED or m.dedicated), key=_priority)
+    for model in layout.models:
+        if model not in wanted and not any(part.young for part in layout.movable(model)):
+            layout = layout.changed(without=layout.movable(model))
+    for model in wanted:
+        before = layout
+        if not model.replicas(layout.parts):
+            layout = _cover(layout, model, settings)
+        if before.movable(model) and not model.replicas(part for part in layout.parts if part.serving):
+            layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
+    covered = [model for model in wanted if model.replicas(layout.parts)]
+    return _strengthen(_replicate(layout, covered, settings), covered, settings)
+
+
+def if_asked(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout | None:
+    """The layout in which the model is covered, once others have made room for it. None if even that is too little."""
+    if model.replicas(layout.parts):
+        return layout
+    others = (layout.movable(other) for other in _others(layout, model) if not other.dedicated)
+    return _with_replica(layout, model, chain(([part] for part in _unneeded(layout, model)), others), settings)
+
+
+def context_in(layout: Layout, model: RoomModel, settings: ElectionSettings) -> int:
+    """The longest conversation that a model's parts hold together in an idle room; 0 if layers are missing."""
+    parts = [part for part in layout.parts if part.digest == model.digest and part.node in model.devices]
+    return context_of(((part.layers, _tokens(layout, model, part, settings)) for part in parts), model.num_layers)
+
+
+def _tokens(layout: Layout, model: RoomModel, part: ModelPart, settings: ElectionSettings) -> int:
+    if model.footprint is None or part.layers.end > model.num_layers:
+        return 0
+    spec, capacity_mb = model.footprint.spec, model.devices[part.node].capacity_mb
+    if part.node in model.exclusive:
+        return Sizes(spec).tokens(part.layers, capacity_mb)
+    specs = {each.digest: each.footprint.spec for each in layout.models if each.footprint}
+    beside = [other for other in layout.parts if other.node == part.node and other != part]
+    # A model that this node lacks is taken to need as much as this one.
+    others = [(specs[p.digest], p.layers) if p.digest in specs else (spec, part.layers) for p in beside]
+    kv_bytes, *_ = kv_shares(capacity_mb, settings, layout.free_bytes.get(part.node, 0), [(spec, part.layers), *others])
+    return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
+
+
+def _priority(model: RoomModel) -> tuple[bool, int, int, int, str]:
+    """The most wanted first. Among waiting models, the one served longest ago: none starves."""
+    recency = model.used if model.demand >= Demand.WAITING else -model.used
+    return not model.dedicated, -model.demand, recency, model.position, model.digest
+
+
+def _others(layout: Layout, model: RoomModel) -> list[RoomModel]:
+    """The other models, the least wanted first."""
+    return sorted((other for other in layout.models if other is not model), key=_priority, reverse=True)
+
+
+def _cover(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout:
+    victims = [[part] for part in _unneeded(layout, model)]
+    victims += [layout.movable(other) for other in _others(layout, model) if _yields(other, model)]
+    after = _with_replica(layout, model, victims, settings)
+    if after is None:
+        return layout
+    if any(part.young and part.digest != model.digest for part in layout.parts - after.parts):
+        # Keep the memory for a waiting request: whatever loaded there meanwhile would be young again.
+        taken = {part.node for part in after.parts - layout.parts}
+        return layout.fixing(taken) if model.demand >= Demand.WAITING else layout
+    return after
+
+
+def _recut(layout: Layout, model: RoomModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
+    """Divide these parts anew, if conversations get longer by the margin. Devices that came one by one took all they could."""
+    rest = layout.changed(without=parts)
+    if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
+        return layout
+    gains = context_in(anew, model, settings) > context_in(layout, model, settings) * (1.0 + settings.margin)
+    return anew if gains else layout
+
+
+def _yields(other: RoomModel, model: RoomModel) -> bool:
+    """Whether ``other`` gives up its last replica for ``model``."""
+    if other.dedicated or not (model.dedicated or model.demand >= Demand.WAITING):
+        return False
+    return other.demand <= (Demand.BUSY if model.demand is Demand.OVERDUE else Demand.RECENT)
+
+
+def _replicate(layout: Layout, covered: Iterable[RoomModel], settings: ElectionSettings) -> Layout:
+    """Add replicas up to the target, first for models in use."""
+    models, target, added = list(covered), settings.target_replicas, 0
+    while added < MOST_ADDED and (models := [model for model in models if model.replicas(layout.parts) < target]):
+        _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
+        victims = ([part] for part in _surplus(layout, models[at], target) if not part.young)
+        if (after := _with_replica(layout, models[at], victims, settings)) is None:
+            del models[at]
+        else:
+            layout, added = after, added + 1
+    return layout
+
+
+def _strengthen(layout: Layout, covered: Collection[RoomModel], settings: ElectionSettings) -> Layout:
+    """Give the empty devices a part: exclusive ones of their model, covered or not, the others of one that is in use."""
+    chosen = {
+        node: max(served, key=lambda m: (m.demand >= Demand.RECENT, rendezvous(node, m.digest))).digest
+        for node in layout.free_bytes.keys() - {part.node for part in layout.parts}
+        if (served := [model for model in covered if node in model.nodes])
+    }
+    for model in layout.models:
+        if (footprint := model.footprint) is not None:
+            nodes = {node for node, digest in chosen.items() if digest == model.digest}
+            devices = _devices(layout, model, footprint, nodes, settings)
+            decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
+            layout = _adding(layout, model, footprint, decisions)
+    return layout
+
+
+# --- victims ----------------------------------------------------------------------------------------------------------
+
+
+def _unneeded(layout: Layout, model: RoomModel) -> list[ModelPart]:
+    """The parts without which all other models answer as before, in the order in which they leave."""
+    others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
+    return sorted((part for other in others for part in _spare(layout, other, model, 1)), key=lambda part: part.young)
+
+
+def _surplus(layout: Layout, model: RoomModel, target: int) -> Iterator[ModelPart]:
+    """The parts that are worth less than another replica of ``model``."""
+    for other in _others(layout, model):
+        yield from _spare(layout, other, model, 1 if other.demand < Demand.RECENT <= model.demand else target)
+
+
+def _spare(layout: Layout, owner: RoomModel, taker: RoomModel, keep: int) -> Iterator[ModelPart]:
+    """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
+    stranded = not owner.replicas(layout.parts)
+    serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
+    for part in sorted(layout.movable(owner), key=lambda part: (part.young, -layout.free_bytes[part.node])):
+        rest = counts((other.layers for other in serving if other != part), owner.num_layers)
+        if part.node in taker.nodes and (stranded or min(rest[part.layers.start : part.layers.end], default=0) >= keep):
+            serving.discard(part)
+            yield part
+
+
+# --- placement --------------------------------------------------------------------------------------------------------
+
+
+def _with_replica(
+    layout: Layout, model: RoomModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
+) -> Layout | None:
+    """Add a replica of the thinnest layers, removing groups of ``victims`` in order until it fits. None if it never does."""
+    own = [] if model.replicas(layout.parts) else layout.movable(model)  # it cannot answer, so it may be divided anew
+    removed: list[ModelPart] = []
+    for group in chain([()], victims):
+        more = sorted(layout.parts.intersection(group))
+        layout, removed = layout.changed(without=more), removed + more
+        after = _filled(layout, model, settings)
+        if after is None and own:
+            after = _filled(layout.changed(without=own), model, settings)
+        if after is not None:
+            return _restored(after, reversed(removed))
+    return None
+
+
+def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:
+    """Put back the victims whose memory was not needed after all."""
+    for part in parts:
+        if part.size_bytes <= layout.free_bytes[part.node]:
+            layout = layout.changed(adding=[part])
+    return layout
+
+
+def _filled(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout | None:
+    """Give the thinnest layers one more replica, out of free memory."""
+    if (footprint := model.footprint) is None:
+        return None
+    devices = _devices(layout, model, footprint, model.nodes, settings)
+    # Longer conversations come after the coverage of the models that are wanted as much.
+    rivals = [other for other in layout.models if other is not model and other.demand >= model.demand]
+    generous = all(other.replicas(layout.parts) for other in rivals)
+    decisions = one_replica(footprint.spec, devices, replace(settings, stride=footprint.stride), generous=generous)
+    return _adding(layout, model, footprint, decisions) if decisions else None
+
+
+def _devices(
+    layout: Layout, model: RoomModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
+) -> list[Participant]:
+    """A model's holders, its free exclusive devices, and those of ``sharing`` with the memory that they have left."""
+    held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
+    devices = []
+    for node in sorted({*held, *model.exclusive, *(layout.free_bytes.keys() & sharing)}):
+        device = replace(model.devices.get(node) or Participant(node, 0, sane_ms(0)), layers=held.get(node))
+        if node in held or node in model.exclusive:
+            devices.append(device)
+        elif (left := layout.free_bytes[node] - footprint.worker_bytes) >= min(footprint.spec.layer_bytes):
+            devices.append(replace(device, capacity_mb=capacity_with(left, settings)))
+    return devices
+
+
+def _adding(layout: Layout, model: RoomModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:
+    parts = [
+        ModelPart(node, model.digest, each.layers, footprint.size_bytes(each.layers), node in model.nodes, why=each.why)
+        for node, each in decisions.items()
+        if each.layers is not None
+    ]
+    return layout.changed(adding=parts)

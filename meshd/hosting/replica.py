@@ -1,0 +1,219 @@
+"""A replica: this node's part of one model, and the memory that the node's replicas share.
+
+A replica runs the model's election and the engines that it loads. Whenever an engine comes or goes, `NodeMemory` divides the KV
+anew, so that the weights and KV of all models together stay within the capacity.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.budget import budget_bytes, kv_shares
+from meshd.election.capacity import Sizes
+from meshd.election.elector import Elector, ReplicaState, Surroundings
+from meshd.election.layout import EMPTY, Layout
+from meshd.election.service import ElectionService, read_last_range, write_last_range
+from meshd.election.settings import ElectionSettings
+from meshd.eventlog import EventLog
+from meshd.hosting.load_stage import LoadingLog, election_settings
+from meshd.hosting.model import footprint_of
+from meshd.hosting.placement import Placement
+from meshd.inference.engine import Engine
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
+from meshd.links.interface import Links
+from meshd.models.store import LocalModel
+from meshd.vocabulary import Capability, LayerRange
+
+LOOK_S: Final = 0.25
+
+
+class NodeMemory:
+    """The replicas of this node, and what each may take. Models on different devices share the smallest capacity."""
+
+    def __init__(self, config: Config) -> None:
+        self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
+        self._replicas: list[Replica] = []
+
+    @contextlib.contextmanager
+    def shared_with(self, replica: Replica) -> Iterator[None]:
+        self._replicas.append(replica)
+        try:
+            self.divide()
+            yield
+        finally:
+            self._replicas.remove(replica)
+            self.divide()
+
+    @property
+    def free_bytes(self) -> int:
+        """What is not assigned to any model. Negative if a further tokenizer has taken what was."""
+        return self._budget_bytes - sum(replica.assigned_bytes for replica in self._replicas)
+
+    def spare_bytes(self, replica: Replica) -> int:
+        """What the engines of the other replicas leave at this moment."""
+        return self._budget_bytes - sum(other.occupied_bytes for other in self._replicas if other is not replica)
+
+    def divide(self) -> dict[Replica, int]:
+        """Give every engine its part of the KV, and return the parts."""
+        holders = [replica for replica in self._replicas if replica.in_memory]
+        left_bytes = self._budget_bytes - sum(replica.occupied_bytes for replica in holders)
+        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in holders]
+        shares = dict(zip(holders, kv_shares(self._capacity_mb, self.settings, left_bytes, parts), strict=True))
+        for replica, kv_bytes in shares.items():
+            replica.resize(kv_bytes)
+        return shares
+
+    @property
+    def _capacity_mb(self) -> int:
+        return min((replica.placement.capacity_mb for replica in self._replicas), default=0)
+
+    @property
+    def _budget_bytes(self) -> int:
+        return budget_bytes(self._capacity_mb, self.settings, [replica.footprint for replica in self._replicas])
+
+
+class Replica:
+    """Shows its engine and its claim in ``served``. ``busy`` says whether answers run through its layers."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        local: LocalModel,
+        placement: Placement,
+        served: ServedModel,
+        memory: NodeMemory,
+        busy: Callable[[], bool],
+    ) -> None:
+        self._roster, self._log, self._links = roster, log, links
+        self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
+        self.footprint, self.placement = footprint_of(local), placement
+        self.election: ElectionService | None = None  # both from `run` on
+        self.supervisor: EngineSupervisor | None = None
+        self._layout = EMPTY  # of a room with several models
+        self._asked = False
+        self._speeds = 0.0, 0.0  # of its last engine: the next plan divides by them
+        self._sized: tuple[Engine, int] | None = None  # the KV that the serving engine was given last
+        self._progress = LoadingLog(log)
+
+    @property
+    def state(self) -> ReplicaState:
+        return self._elector.state if self._elector else ReplicaState.EMPTY
+
+    @property
+    def capability(self) -> Capability:
+        return Capability(self.placement.device, self.placement.capacity_mb, *self._speeds)
+
+    @property
+    def assigned(self) -> LayerRange | None:
+        """The layers that it keeps, or is about to hold."""
+        return self._elector.assigned if self._elector else None
+
+    @property
+    def in_memory(self) -> list[LayerRange]:
+        """The range of each engine that runs or starts. Pinned layers count at all times."""
+        if (pinned := self._config.layers) is not None:
+            return [pinned] if self.footprint.spec.whole.covers(pinned) else []
+        return self._elector.in_memory if self._elector else []
+
+    @property
+    def occupied_bytes(self) -> int:
+        return sum(map(self.footprint.size_bytes, self.in_memory))
+
+    @property
+    def assigned_bytes(self) -> int:
+        """What it will take once its present step is done."""
+        if self.state is ReplicaState.LEAVING:
+            return 0
+        return self.occupied_bytes or (self.footprint.size_bytes(self.assigned) if self.assigned else 0)
+
+    @property
+    def cramped(self) -> bool:
+        """Whether it was elected to a part of the model that leaves too little KV for the whole context."""
+        spec, held = self.footprint.spec, self._elector.held if self._elector else None
+        if held is None or held == spec.whole or self._config.layers is not None:
+            return False
+        return Sizes(spec).tokens(held, self.placement.capacity_mb) < spec.context
+
+    @property
+    def may_pull(self) -> bool:
+        """Whether missing weights may come from the model's source. A request alone never starts a download."""
+        return self._asked or not (self.election is not None and self.election.requested)
+
+    def movable(self, now: float) -> bool:
+        """Whether the plan may give it layers and take them away."""
+        if self._elector is None or self._config.layers is not None:
+            return False
+        return self._elector.held is not None or now >= self._elector.retry_at
+
+    def see(self, layout: Layout, *, asked: bool) -> None:
+        """Take note of the room's other models. ``asked``: an operator has just told the room to serve this one."""
+        self._layout, self._asked = layout, asked
+
+    def kv_bytes(self) -> int:
+        """The KV for the engine that is about to start. The engines that run make room for it first."""
+        return self._memory.divide()[self]
+
+    def resize(self, kv_bytes: int) -> None:
+        if (engine := self._served.engine) is not None and self._sized != (engine, kv_bytes):
+            self._sized = engine, kv_bytes
+            engine.resize_kv(kv_bytes)
+
+    async def run(self, load: Loader, hand_over: HandOver, epoch: int) -> None:
+        """Take part in the election and run its engines, until cancelled."""
+        config, spec = self._config, self._local.spec
+        self.supervisor = EngineSupervisor(load, self._show, hand_over)
+        self.election = ElectionService(
+            self._roster,
+            self._log,
+            self._links,
+            spec=spec,
+            settings=election_settings(config, self._local),
+            epoch=epoch,
+            pinned=config.layers,
+            resume=read_last_range(config.state, spec.digest),
+            supervisor=self.supervisor,
+            remember=partial(write_last_range, config.state, spec.digest),
+            worker_bytes=self.footprint.worker_bytes,
+            surroundings=lambda: Surroundings(self._layout, self._memory.spare_bytes(self), self._busy()),
+        )
+        self.election.changed.subscribe(self._show)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.supervisor.run)
+            nursery.start_soon(self._announce_kv)
+            await self.election.run()
+
+    async def _announce_kv(self) -> None:
+        """A worker reports how many tokens it holds some time after `resize`."""
+        shown = 0
+        while True:
+            await trio.sleep(LOOK_S)
+            if (engine := self._served.engine) is not None and engine.info.kv_tokens != shown:
+                shown = engine.info.kv_tokens
+                self._served.changed.emit()
+
+    @property
+    def _elector(self) -> Elector | None:
+        return self.election.elector if self.election else None
+
+    def _show(self) -> None:
+        served = self._served
+        if self.supervisor is not None and self.election is not None:
+            served.engine, served.stage = self.supervisor.engine, self.supervisor.held
+            served.claim = self.election.claim
+        if served.engine is not None:
+            self._speeds = served.engine.info.layer_ms_1, served.engine.info.layer_ms_64
+        self._memory.divide()
+        self._progress.look(served.stage.loading, trio.current_time())
+        served.changed.emit()

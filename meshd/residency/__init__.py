@@ -1,1 +1,0 @@
-"""Residency: which models are in the memory of which nodes, where nodes serve several."""
