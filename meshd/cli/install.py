@@ -58,7 +58,7 @@ def add_engine(choice: str | None, settings: Config) -> Added:
     from meshd.inference.engines import forget_installed
     from meshd.install.engines import LlamaSources, install_engine
 
-    sources = LlamaSources(settings.llama_mirror, settings.llama_archive, os.environ.get(OFFER_VARIABLE))
+    sources = LlamaSources.of(settings, os.environ.get(OFFER_VARIABLE))
     with reported():
         added = install_engine(choice, sources)
     forget_installed()

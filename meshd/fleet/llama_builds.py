@@ -42,8 +42,7 @@ class LlamaBuilds:
         """Give a device the best archive that works on it. If none does, see to a wheel for its kind."""
         reasons = []
         machine = Platform(**worker.facts.get("platform", {"system": "", "arch": ""}))
-        ours = self._order()["requirement"] == llama.REQUIREMENT  # the archives are those of this meshd's bindings
-        for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")) if ours else ():
+        for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")):
             try:
                 self._send(worker, archive)
             except (InstallFailed, DeviceFailed) as failed:

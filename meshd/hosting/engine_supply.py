@@ -21,7 +21,7 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NotFound, NotReady
 from meshd.eventlog import EventLog
 from meshd.inference.engines import EngineKind, engine_of, forget_installed
-from meshd.install import archives, engines, llama
+from meshd.install import engines, llama
 from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
 from meshd.install.downloads import PIECE
 from meshd.install.shell import kill_tree
@@ -131,6 +131,7 @@ class EngineSupply:
             **os.environ,
             "MESHD_LLAMA_MIRROR": self._config.llama_mirror or "",
             "MESHD_LLAMA_ARCHIVE": self._config.llama_archive or "",
+            "MESHD_DEVICE": self._config.device,
             OFFER_VARIABLE: "",
         }
         command, last = [sys.executable, "-P", "-m", "meshd", *words], ""
@@ -155,8 +156,7 @@ class EngineSupply:
 
     async def fetch_archive(self) -> None:
         """Put the best pinned archive that neighbours have where `meshd install` finds it."""
-        machine = await trio.to_thread.run_sync(archives.this_platform)
-        for archive in archives.suitable(machine, self._config.llama_archive):
+        for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
             if all([await self._from_neighbours(file.sha256) for file in archive.files]):
                 return
 

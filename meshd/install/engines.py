@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
+from meshd.config import Config
 from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, offer, wheel
 from meshd.install.archives import Archive, Download
@@ -40,11 +41,23 @@ _PYTHON: Final = Path(sys.executable)
 
 @dataclass(frozen=True, slots=True)
 class LlamaSources:
-    """Where llama.cpp may come from: the owner's ``mirror`` and ``archive`` (see `Config`), and the URL of an invite's offer."""
+    """Where llama.cpp may come from: the owner's ``mirror`` and ``archive`` (see `Config`), and the URL of an invite's offer.
+
+    Without ``gpu``, no archive for one is fetched.
+    """
 
     mirror: str | None = None
     archive: str | None = None
     offer: str | None = None
+    gpu: bool = True
+
+    @classmethod
+    def of(cls, settings: Config, offer: str | None = None) -> LlamaSources:
+        return cls(settings.llama_mirror, settings.llama_archive, offer, gpu=settings.device != "cpu")
+
+    def candidates(self) -> list[Archive]:
+        """Return the archives for this device, the best first. Blocks."""
+        return [each for each in archives.suitable(archives.this_platform(), self.archive) if self.gpu or not each.gpu]
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,12 +153,12 @@ def _compiled_llama() -> Added:
 
 def _ready_llama(sources: LlamaSources) -> Added:
     """Try the archives that are better than what is here: those for a GPU, then the inviting node's library, then the rest."""
-    machine, gpus = archives.this_platform(), _working_gpus()
-    here, reasons = llama.unpacked() if gpus is not None else None, []
-    wanted = archives.suitable(machine, sources.archive)
-    if gpus is not None:
-        same = here is not None and wanted[:1] and here.files[0].sha256 == wanted[0].files[0].sha256
-        wanted = [each for each in wanted if not same and (sources.archive or (each.gpu and not gpus))]
+    gpus, wanted, reasons = _working_gpus(), sources.candidates(), []
+    if gpus is not None and sources.archive:
+        here = llama.unpacked()
+        wanted = [each for each in wanted if here is None or each.files[0].sha256 != here.files[0].sha256]
+    elif gpus is not None:
+        wanted = [each for each in wanted if each.gpu and not gpus]
     supply = _Supply(sources)
     attempts: list[tuple[str, Callable[[], str]]] = [(each.name, partial(supply.archive, each)) for each in wanted]
     if sources.offer and gpus is None:
@@ -160,6 +173,7 @@ def _ready_llama(sources: LlamaSources) -> Added:
             return _passing_over(reasons, Added("gguf", how))
     if gpus is not None and not (sources.archive and reasons):
         return _passing_over(reasons, Added("gguf", ""))
+    machine = archives.this_platform()
     raise InstallFailed("; ".join(reasons) or f"its makers publish none for {machine.system} on {machine.arch}")
 
 

@@ -1,21 +1,29 @@
-"""llama.cpp is compiled once for each kind of device, and carried to the others."""
+"""llama.cpp reaches a fleet as its archive, or is compiled once for each kind of device and carried to the others."""
 
 import base64
+import contextlib
 import io
+import sys
 import tarfile
 import zipfile
 
 import pytest
 
+from meshd.fleet import agent
+from meshd.fleet.device import library
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.software import Wish, extra_for
-from meshd.fleet.ssh import DeviceFailed
+from meshd.fleet.ssh import DeviceFailed, SshAsker
 from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet
+from meshd.inference.llama_engine import location
+from meshd.install import llama
+from meshd.install.wheel import WHEEL_NAME, file_name, own_wheel, pack
 from tests.fleet.test_interrupted import KEY, Asker
+from tests.install.mirror import real_archive, write_archive
 
 WHEEL = "llama_cpp_python-0.3.38-py3-none-linux_x86_64.whl"
 
@@ -65,6 +73,56 @@ def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
     later = Machine("b")
     Upgrade(Fleet([Device("m3")], lambda _device: later, ledger), wish, cargo, tmp_path).run()
     assert (later.got, later.compiled) == ("b", [])
+
+
+class Reached(Machine):
+    """A real agent in a home of its own tries the archive."""
+
+    def __init__(self, home):
+        super().__init__("a")
+        home.mkdir()
+        self.home, self.sent, self.built, self.torch = home, 0, None, [True] * 3
+        self.agent = SshAsker(["env", f"HOME={home}", "sh", "-c", agent.remote_command(sys.executable)])
+
+    def ask(self, do, **request):
+        if do == "library":
+            self.sent += "payload" in request
+            return self.agent.ask(do, **request)
+        if do == "build" and request["archive"]:
+            self.built = request
+            return Asker.ask(self, do, **request)
+        answer = super().ask(do, **request)
+        if do == "facts":
+            answer["facts"] |= {"platform": {"system": "Linux", "arch": "x86_64", "drivers": []}, "lacks_openmp": False}
+        return answer
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize("works", [True, False])
+def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):
+    pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+    monkeypatch.setattr("meshd.fleet.rolling.restart", lambda worker, *_, **__: worker.ask("look"))
+    path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME), Ledger(tmp_path)
+    sha256 = real_archive(path) if works else write_archive(path, {"libggml-base.so": b"for another system"})
+    monkeypatch.setenv("MESHD_LLAMA_ARCHIVE", f"{path}#sha256={sha256}")
+    (tmp_path / "bindings").write_bytes(pack("llama.dist-info", {"llama.dist-info/METADATA": b""}))
+    monkeypatch.setattr(llama, "bindings_wheel", lambda _place: tmp_path / "bindings")
+    cargo.own.write_bytes(own_wheel())
+    ledger.set_key([KEY])
+    device, wish = Reached(tmp_path / "home"), Wish(model="m", gguf=True, system_site_packages=True)
+    with contextlib.closing(device.agent):
+        for _ in range(2):
+            Equipping(fleet := Fleet([Device("m")], lambda _: device, ledger), wish, cargo, tmp_path).run()
+    (outcome,) = fleet.outcomes
+    assert (outcome.error, len(device.compiled)) == ("", 0 if works else 1)
+    assert any("its trial load fails" in warning for warning in outcome.warnings) != works
+    if works:
+        assert (device.sent, device.built["beside"]) == (1, [file_name(llama.PACKAGE, llama.VERSION)])
+        monkeypatch.setenv("HOME", str(device.home))
+        library.copy_into(tmp_path / "site", device.built["archive"])
+        monkeypatch.setattr(location, "engines_folder", lambda: tmp_path / "site" / location.FOLDER)
+        assert llama.downloads().find(llama.unpacked().files[0].sha256)
+        assert llama.try_library(location.unpacked_folder(), bindings=True) == 0
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.config import Config
 from meshd.inference import engines as table
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, downloads, engines, llama, offer, source_build
@@ -165,6 +166,11 @@ def test_without_an_archive_the_next_way_is_taken_and_the_reason_said(
     device.compiler, device.torch = compiler, torch
     assert install_engine(choice, LlamaSources(CLOSED)) == Added(engine, "otherwise")
     assert "127.0.0.1:1 does not answer" in capsys.readouterr().err
+
+
+def test_a_device_that_is_to_use_no_gpu_fetches_no_archive_for_one(device):
+    settings = Config(llama_mirror=device.publish(b"finds a GPU", b"works").mirror, device="cpu")
+    assert install_engine(None, LlamaSources.of(settings)).how == "from cpu"
 
 
 def test_a_library_that_fails_its_trial_is_not_installed(device):

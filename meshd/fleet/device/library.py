@@ -24,7 +24,7 @@ def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
         return {"wanted": not place.exists()}
     part = place.with_name("part")
     places.receive(files, part / "archives")
-    folder = part / location.unpacked_folder().name
+    folder = part / location.UNPACKED
     try:
         for file in request["archive"]["files"]:
             archives.unpack(part / "archives" / file["sha256"], folder)

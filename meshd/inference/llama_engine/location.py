@@ -13,6 +13,7 @@ RELEASE: Final = "b12651"
 """llama.cpp's release of the commit that the pinned bindings were written for."""
 
 FOLDER: Final = "meshd_engines"
+UNPACKED: Final = f"llama-{RELEASE}"  # named for the release, so that other bindings never load it
 
 
 def engines_folder() -> Path:
@@ -22,8 +23,8 @@ def engines_folder() -> Path:
 
 
 def unpacked_folder() -> Path:
-    """Return the folder of an unpacked archive. It is named for the release, so that other bindings never load it."""
-    return engines_folder() / f"llama-{RELEASE}"
+    """Return the folder of an unpacked archive."""
+    return engines_folder() / UNPACKED
 
 
 def compiled_folder() -> Path | None:
