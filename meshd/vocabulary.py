@@ -240,12 +240,12 @@ class Demand(IntEnum):
 
 
 class Residence(Struct, frozen=True, array_like=True):
-    """What the room needs of an offer to decide which models are in memory (`meshd.residency`)."""
+    """What the room needs of an offer to decide which models are in memory (`election.planner`)."""
 
     demand: Demand = Demand.EXPIRED
     used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0  # the last use here, on the room's Lamport clock
     keep_s: Annotated[float, Meta(ge=0)] | None = None  # the keep-alive that this use asked for
-    movable: bool = False  # residency assigns its layers, not the model's election
+    movable: bool = False  # the plan may give it layers here, and take them away
     layers: LayerRange | None = None  # assigned
     size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0  # what they take of the node's budget
     young: bool = False  # they may not leave yet
