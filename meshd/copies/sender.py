@@ -63,7 +63,7 @@ class _Feed:
 
 @dataclass(slots=True)
 class _Replicated:
-    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy."""
+    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy. ``reading``: it is within its prompt."""
 
     hop: HopSession
     feeds: dict[Hop, _Feed] = field(default_factory=dict)
@@ -72,6 +72,7 @@ class _Replicated:
     owed_ms: float = 0.0
     owed_rows: float = 0.0
     slack: float = 1.0
+    reading: bool = False
     due: trio.Event = field(default_factory=trio.Event)
 
 
@@ -125,8 +126,8 @@ class CopySender:
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
-        # The prompt goes first. After the last of several chunks a hop is idle while later hops read, so it copies then.
-        if run.start + run.n < run.prompt_len or not run.start:
+        one.reading = run.start + run.n < run.prompt_len
+        if not (run.start or one.reading):  # a prompt of one chunk: its first token goes first
             return
         if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
             one.due.set()
@@ -184,7 +185,7 @@ class CopySender:
         if engine is None or feed.have >= end:
             return
         try:
-            await self._advance(engine, one.hop, standby, feed, end)
+            await self._advance(engine, one, standby, feed, end)
             if feed.have < end:
                 one.due.set()
         except NeedRows:
@@ -197,8 +198,9 @@ class CopySender:
             _close(one, standby)
             one.due.set()
 
-    async def _advance(self, engine: Engine, hop: HopSession, standby: Hop, feed: _Feed, end: int) -> None:
+    async def _advance(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
         """Open the stream, or send one piece."""
+        hop = one.hop
         if feed.stream is None:
             link = await self._links.get(standby.node_id)
             feed.told = hop.transcript.end
@@ -208,7 +210,8 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S
-            size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
+            if not one.reading:  # else the engine exports only one piece for each chunk, and the copy must keep up
+                size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             size = int(min(PIECE_BYTES[1], max(PIECE_BYTES[0], size)))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             rest = await self._send_paced(path, feed.stream, memoryview(made.piece))

@@ -11,6 +11,6 @@ class CopySettings:
 
     mbit: float | None = None  # the most that this node sends; None: what the links have to spare
     keep_s: float = 3600.0  # how long the state of an ended session serves later prompts; 0: never
-    lag_ms: float = 100.0  # an answer's new positions are copied once computing them took this long
+    lag_ms: float = 100.0  # new positions are copied once computing them took this long
     lag_rows: int = 16  # or once there are this many; sessions that share steps wait longer
-    lag_s: float = 2.0  # everything is copied this often, prompts too
+    lag_s: float = 2.0  # everything is copied this often

@@ -171,6 +171,16 @@ async def test_a_hop_copies_its_prompt_while_a_later_hop_still_reads():
 
 
 @virtual
+async def test_the_copy_of_a_long_prompt_keeps_up_with_its_reading():
+    async with room_of(FRONT, lag_s=60.0) as room:
+        for number in (2, 3):
+            await room.add(number, BACK, step_ms=600.0)
+        behind, request = [], over(1, 2, prompt=tuple(i % 251 for i in range(1000)), max_tokens=2)
+        await room.ask(ENTRY, request, on_token=lambda _: behind.append(room.nodes[2].copies.behind))
+        assert behind[0] <= 256
+
+
+@virtual
 async def test_a_drain_hands_the_state_over():
     async with room_of(FRONT, BACK, BACK) as room:
 
