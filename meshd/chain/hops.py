@@ -500,10 +500,13 @@ class HopTable:
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
-        # The earlier sessions may be held up at other nodes while this engine idles. They have their own time limits.
-        waited = self._turns if any(run.session == ask.session for run in self._waiting.values()) else 0
+        waiting = {run.layers for run in self._waiting.values() if run.session == ask.session}
         for hop in state.hops.values():
-            yield Send(source, structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick + waited))
+            progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick)
+            if hop.layers in waiting:
+                # That is no stall, even if the engine idles: the earlier sessions have their own time limits.
+                progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._turns)
+            yield Send(source, progress)
 
     def _ignore_until(self, session: SessionId, attempt: int) -> None:
         self._ended[session] = max(attempt, self._ended.get(session, -1))
