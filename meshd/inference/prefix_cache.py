@@ -111,6 +111,13 @@ class PrefixCache(Generic[Kept]):
         self._budget_bytes = budget_bytes
         self.release(self.used_bytes - budget_bytes)
 
+    def measure(self, size_of: Callable[[Kept], int]) -> None:
+        """Take the entries' sizes anew, and evict what then exceeds the budget."""
+        for entry in self._entries.values():
+            entry.size_bytes = size_of(entry.state)
+        self.used_bytes = sum(entry.size_bytes for entry in self._entries.values())
+        self.release(self.used_bytes - self._budget_bytes)
+
     def find(self, chain: PrefixKeys, now: float) -> tuple[Kept, int] | None:
         """Return the state with the longest prefix of ``chain``, and that prefix's length."""
         for index in reversed(range(len(chain.keys))):

@@ -315,3 +315,40 @@ def test_a_node_can_be_two_hops_of_one_session() -> None:
     assert [sessions.get(a, layers) for layers in (HALF, back)] == opened
     assert sessions.drop(a)
     assert sessions.used_bytes == 0
+
+
+def cached_table(tokens: int) -> Sessions[FakeState]:
+    budget = tokens * len(WHOLE)
+    return Sessions(budget, new=lambda layers: FakeState(len(layers)), prefixes=PrefixCache(budget, 60.0))
+
+
+def test_a_session_grows_into_the_last_tokens_of_the_budget() -> None:
+    sessions = table(300 * len(WHOLE))
+    run(sessions, "a", 0, 290, 0.0)
+    assert run(sessions, "a", 290, 1, 0.0).tokens == 300
+
+
+def test_a_conversation_that_fills_the_memory_is_cached_and_reused_without_a_second_copy() -> None:
+    sessions, chain = cached_table(100), chain_of(("m",), bytes(4 * 96))
+    sessions.begin(SessionId("a"), WHOLE, chain, most=95, tokens=96, now=0.0)
+    state = run(sessions, "a", 0, 96, 0.0).state
+    sessions.drop(SessionId("a"))
+    assert sessions.begin(SessionId("b"), WHOLE, chain, most=95, tokens=100, now=1.0) == 95
+    assert sessions.get(SessionId("b"), WHOLE).state is state
+    assert sessions.spare_bytes == 0
+
+
+def test_a_smaller_budget_or_dearer_states_evict_the_cache_and_no_session() -> None:
+    for shrink in (True, False):
+        sessions = cached_table(100)
+        sessions.begin(SessionId("a"), WHOLE, chain_of(("m",), bytes(4 * 32)), most=31, tokens=32, now=0.0)
+        run(sessions, "a", 0, 32, 0.0)
+        sessions.drop(SessionId("a"))
+        running = run(sessions, "b", 0, 40, 0.0)
+        assert len(sessions.prefixes) == 1
+        if shrink:
+            sessions.resize(50 * len(WHOLE), 50 * len(WHOLE))
+        else:
+            running.state.token_bytes *= 2
+            sessions.recharge()
+        assert (len(sessions.prefixes), len(sessions)) == (0, 1)

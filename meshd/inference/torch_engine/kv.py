@@ -18,6 +18,7 @@ from transformers.cache_utils import DynamicLayer
 
 from meshd.errors import NeedRows
 from meshd.inference.torch_engine.devices import guarded
+from meshd.inference.worker import pages
 from meshd.vocabulary import LayerRange
 
 GRAIN_TOKENS: Final = 64
@@ -28,6 +29,22 @@ def capacity_for(tokens: int) -> int:
     """Buffer length for ``tokens``: a multiple of 64 while small, then of 256, because each growth copies the buffer."""
     grain = GRAIN_TOKENS if tokens <= STRIDE_TOKENS else STRIDE_TOKENS
     return max(1, -(-tokens // grain)) * grain
+
+
+def _whole_blocks(tokens: int) -> int:
+    return max(1, -(-tokens // GRAIN_TOKENS)) * GRAIN_TOKENS
+
+
+def _moved(old: torch.Tensor, capacity: int) -> torch.Tensor:
+    """`PackedState.whole` with a larger capacity. On a CPU, ``old`` is given up layer by layer: it may be most of the memory."""
+    layers, halves, heads, had, width = old.shape
+    new = old.new_empty(layers, halves, heads, capacity, width)
+    for target, source in zip(new, old, strict=True):
+        target[:, :, :had] = source
+        target[:, :, had:] = 0
+        if source.device.type == "cpu":
+            pages.release(source.data_ptr(), source.nbytes)
+    return new
 
 
 def grown(old: torch.Tensor | None, like: torch.Tensor, axis: int, capacity: int) -> torch.Tensor:
@@ -72,7 +89,7 @@ class SessionState:
 
     def bytes_for(self, tokens: int) -> int:
         """The size of this state at a length of ``tokens``."""
-        return capacity_for(max(tokens, self._wanted)) * self.token_bytes
+        return _whole_blocks(max(tokens, self._wanted)) * self.token_bytes
 
     def copy_from(self, source: SessionState, tokens: int) -> None:
         """Copy the first ``tokens`` positions of ``source``, which must have them, into this empty state."""
@@ -104,7 +121,7 @@ class SessionState:
         self.log_from = min(self.log_from, start)
 
     def _capacity(self, end: int) -> int:
-        return capacity_for(max(end, self._wanted))
+        return _whole_blocks(self._wanted) if 0 < end <= self._wanted else capacity_for(max(end, self._wanted))
 
 
 class PackedState(SessionState):
@@ -133,9 +150,8 @@ class PackedState(SessionState):
         old = self.whole
         if old is not None and old.shape[3] >= end:
             return old
-        whole = like.new_zeros(len(self.layers), 2, heads, self._capacity(end), width)
-        if old is not None:
-            whole[:, :, :, : old.shape[3]] = old
+        capacity = self._capacity(end)
+        whole = like.new_zeros(len(self.layers), 2, heads, capacity, width) if old is None else _moved(old, capacity)
         self._adopt(whole)
         return whole
 
@@ -146,6 +162,7 @@ class PackedState(SessionState):
     def copy_from(self, source: SessionState, tokens: int) -> None:
         if not isinstance(source, PackedState):
             raise TypeError("states of one stage are of one kind")
+        self.reserve(tokens)
         capacity = self._capacity(tokens)
         if source.whole is not None:
             self._adopt(_copy(source.whole, 3, tokens, capacity))

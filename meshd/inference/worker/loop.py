@@ -323,6 +323,7 @@ class Loop:
         kv_bytes = messages.ResizeKv.read_untrusted(call.message).kv_bytes
         self._set_budget(kv_bytes)
         self._stage.resize_kv(kv_bytes)
+        self._sessions.recharge()
         if self._copies is not None:
             self._copies.store.trim()
         tokens = most_tokens(self._stage.state(self._stage.layers), kv_bytes)

@@ -1,4 +1,4 @@
-"""A worker's private memory: transparent huge pages for the weights.
+"""A worker's private memory: transparent huge pages for the weights, and pages that are given back early.
 
 A step reads every weight once, so nearly every small page is a TLB miss. Matrix products are 1.15 times as fast on 2 MB pages as
 on 4 KB pages (measured on one thread). Once after loading, the kernel is asked to copy nearly full regions into huge pages. Linux
@@ -9,23 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import mmap
+import sys
 from array import array
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 
 _HUGE: Final = 2 << 20
 _PAGE: Final = mmap.PAGESIZE  # 16 KB on a Raspberry Pi 5
 _PRESENT: Final = 1 << 63
 _FULL: Final = 0.9  # resident share of a region; collapsing sparser ones wastes memory
-_MADV_COLLAPSE: Final = 25
+_MADV_DONTNEED, _MADV_COLLAPSE = 4, 25
 
 
 def collapse() -> int:
     """Collapse dense private memory into huge pages; return the bytes collapsed."""
     with contextlib.suppress(OSError, AttributeError, TypeError, ValueError):
-        madvise = ctypes.CDLL(None, use_errno=True).madvise
-        madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+        madvise = _madvise()
         maps = Path("/proc/self/maps").read_text()
         with Path("/proc/self/pagemap").open("rb", buffering=0) as pages:
             return _HUGE * sum(
@@ -35,6 +36,20 @@ def collapse() -> int:
                 if _dense(pages, block)
             )
     return 0
+
+
+def release(address: int, size: int) -> None:
+    """Give back the whole pages of a private buffer whose contents are not needed any more."""
+    start, end = address + -address % _PAGE, (address + size) // _PAGE * _PAGE
+    if sys.platform == "linux" and start < end:
+        _madvise()(start, end - start, _MADV_DONTNEED)
+
+
+@functools.cache
+def _madvise() -> Any:
+    madvise = ctypes.CDLL(None, use_errno=True).madvise
+    madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+    return madvise
 
 
 def _blocks(line: str) -> range:

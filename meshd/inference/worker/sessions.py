@@ -240,6 +240,13 @@ class Sessions(Generic[StateT]):
         self.prefixes.resize(cache_bytes)
         self.prefixes.release(-self.spare_bytes)
 
+    def recharge(self) -> None:
+        """Ask every state for its size again: llama.cpp's sizes are shares of the budget."""
+        for found in self._table.values():
+            self._charge(found, max(found.state.bytes_for(found.tokens), found.nbytes))
+        self.prefixes.measure(lambda kept: kept.state.nbytes + (kept.last.nbytes if kept.last else 0))
+        self.prefixes.release(-self.spare_bytes)
+
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
         """Keep nothing of this state when its session ends."""
         self._prompts.pop((session, layers), None)

@@ -60,6 +60,17 @@ def test_capacity_holds_what_it_is_for(tokens: int) -> None:
     assert capacity_for(tokens) % GRAIN_TOKENS == 0
 
 
+def test_a_buffer_grows_to_its_grant_and_keeps_its_rows() -> None:
+    state, like = PackedState(LayerRange(0, 3), logs=False), torch.zeros(1)
+    state.reserve(320)
+    rows = state.room(1, 2, 16, like).normal_().clone()
+    state.reserve(576)
+    grown = state.room(321, 2, 16, like)
+    assert grown.shape[3] == 576
+    assert torch.equal(grown[:, :, :, :320], rows)
+    assert not grown[:, :, :, 320:].any()
+
+
 @pytest.mark.parametrize("name", ["llama", "gemma3"])
 def test_bytes_are_as_announced(tiny: Made, name: str) -> None:
     stage = TorchStage(tiny(name)[0], LayerRange(0, 4))
