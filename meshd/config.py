@@ -326,7 +326,7 @@ class Config:
         _megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
     )
     target_replicas: int = _option(_whole(1, 64), 2, "N", "how many replicas each layer should have")
-    kv_reserve: float = _option(_number(0, 0.9), 0.2, "F", "share of the capacity kept for running answers (KV)")
+    kv_reserve: float = _option(_number(0, 0.9), 0.2, "F", "the least share of the capacity that weights leave for KV")
     lane_fraction: float = _option(
         _number(0, 1), 0.6, "F", "hold the whole model when it is below this share of capacity"
     )
@@ -392,13 +392,13 @@ class Config:
     exact: bool = _option(_bool, True, "", "the same as --deterministic")
     fast: bool = _option(_bool, False, "", "the quickest arithmetic instead; last bits may depend on the batch")
     context: int | None = _option(_whole(16), None, "N", "longest prompt + answer in tokens (default: the model's)")
-    max_sessions: int = _option(_whole(1, 65536), 64, "N", "maximum concurrent answers")
+    max_sessions: int = _option(_whole(1, 65536), 64, "N", "requests that may run or wait for memory")
     max_queue: int = _option(
         _whole(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
     )
     max_batch: int | None = _option(_whole(1, 4096), None, "N", "answers computed in one step (default: max-sessions)")
     prefix_cache_mb: int | None = _option(
-        _megabytes, None, "N", "prefix cache size, 0 = off (default: part of the KV reserve)"
+        _megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
     )
     prefix_cache_ttl: float = _option(_seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
     copies: bool = _option(_bool, True, "", "copy the state of running answers to a replica, so a failover is quick")
