@@ -8,14 +8,18 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import httpx
 import pytest
+import trio
 
+from meshd.api.app import App
 from meshd.api.guards import Access, ApiKey, Guards, KeyRefused, Right
 from meshd.api.message import Request
 from meshd.cli.common import api_key
 from meshd.config import load
+from meshd.node.invites import InviteApi
 from meshd.node.listen import guards_of
 from meshd.system import socket_owner
 from meshd.system.socket_owner import NOBODY, ROOT
@@ -90,6 +94,14 @@ def test_where_the_system_cannot_tell_the_commands_prove_themselves_with_the_loc
     with client(Rig(), guards=guards_of(load(["--state-dir", str(tmp_path)], {}), None)) as http:
         assert http.get("/mesh/caller").json() == {"right": "admin", "proven": False}
         assert http.get("/mesh/caller", headers={"x-api-key": api_key(tmp_path)}).json()["proven"]
+
+
+def test_an_address_alone_does_not_invite_a_device():
+    invites = InviteApi(Mock(), Mock(), config=Mock(), sockets=Mock(), reload=Mock())
+    plan = App(Rig().node(), more_routes=invites.routes()).plan
+    asked = Request("POST", "/admin/invite", client="127.0.0.1", user=None)
+    with pytest.raises(KeyRefused, match="cannot tell who calls"):
+        trio.run(plan(asked, None).answer, asked, Mock())
 
 
 def test_readiness_names_no_model_to_a_stranger():
