@@ -7,9 +7,11 @@ BYSTANDER_SCALES (1,10) select a part.
 
 from __future__ import annotations
 
+import http.client
 import itertools
 import json
 import os
+import resource
 import socket
 import struct
 import subprocess
@@ -20,7 +22,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -77,11 +79,14 @@ BODIES: dict[str, tuple[str, Callable[[int], dict[str, Any]], int]] = {
 
 
 def post(node: LocalNode, path: str, body: bytes, headers: dict[str, str]) -> str:
-    """The status, or what ended the request without one."""
-    try:
-        return str(httpx.post(node.url + path, content=body, headers=headers, timeout=120, trust_env=False).status_code)
-    except httpx.HTTPError as error:
-        return type(error).__name__
+    """The status, or what ended the request without one. httpx would copy the body, and hold up the stream's thread."""
+    with closing(http.client.HTTPConnection(node.http, timeout=120)) as connection:
+        try:
+            with suppress(ConnectionError):  # a refusal may come before the body is out
+                connection.request("POST", path, body, headers)
+            return str(connection.getresponse().status)
+        except (OSError, http.client.HTTPException) as error:
+            return type(error).__name__
 
 
 def invited(node: LocalNode) -> dict[str, str]:
@@ -194,7 +199,7 @@ def run() -> None:
     recorder, model = Recorder("bystander"), os.environ.get("BYSTANDER_MODEL") or str(smollm2_file("Q8_0"))
     names = os.environ.get("BYSTANDER_INPUTS", ",".join([*BODIES, "unread_downloads", "endless_answers", "template"]))
     cases = list(itertools.product(map(int, os.environ.get("BYSTANDER_SCALES", "1,10").split(",")), names.split(",")))
-    system.prepare_daemon()  # raises the limit of open files
+    resource.setrlimit(resource.RLIMIT_NOFILE, (8192, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
     def measure(node: LocalNode, name: str, scale: int, disturb: Callable[[], list[str]]) -> None:
         usual_s = beside(node, list)["longest_gap_s"]
@@ -203,9 +208,9 @@ def run() -> None:
             input=name, scale=scale, model=Path(model).name, over_usual_s=found["longest_gap_s"] - usual_s, **found
         )
 
-    with serving(model) as node:
-        for scale, name in cases:
-            if name != "template":
+    if requests := [(scale, name) for scale, name in cases if name != "template"]:
+        with serving(model) as node:
+            for scale, name in requests:
                 measure(node, name, scale, prepared(name, node, scale))
     for scale in (scale for scale, name in cases if name == "template" and not model.startswith("hash:")):
         with tempfile.TemporaryDirectory() as folder:
