@@ -439,6 +439,7 @@ class Entry:
             now=began,
             drafts=parts.drafts(request) if parts.drafts and drafted else None,
             chunk_rows=chunk_rows_of(spec.dtype),
+            context=lambda: self.context_length(spec),
         )
         parts.planner.begin(planned, began)
         parts.log.emit("route", session=session, mode=planned.mode, signature=planned.signature)

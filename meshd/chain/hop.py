@@ -161,6 +161,11 @@ class HopSession:
         return self._held.sure
 
     @property
+    def reserved(self) -> int:
+        """The tokens that its latest step asked the engine to reserve."""
+        return self._latest.reserve_tokens
+
+    @property
     def neighbours(self) -> set[NodeId]:
         """The nodes of the session that this hop knows: the entry, the hop before it, and those after it."""
         return {self.entry, self.upstream, *(hop.node_id for hop in self._latest.plan.route)}

@@ -361,8 +361,11 @@ class HopTable:
         return ""
 
     def _too_long(self, step: Step) -> str:
-        """Why the session would not fit even alone; "" if it may. A part of the layers can hold more."""
-        held = self.held
+        """Why the session would not fit even alone; "" if it may. A part of the layers can hold more, and what was granted
+        stays when the budget shrinks."""
+        held, hop = self.held, self.hop(step.session, step.layers)
+        if hop is not None and step.reserve_tokens <= hop.reserved:
+            return ""
         if held is not None and step.layers == held.layers and 0 < held.kv_tokens < step.reserve_tokens:
             return f"this node holds {held.kv_tokens} tokens, not {step.reserve_tokens}"
         return ""

@@ -28,7 +28,7 @@ Times are monotonic seconds.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -55,6 +55,7 @@ from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice
+from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 MAX_LIVE: Final = 3  # attempts under way at once
@@ -91,7 +92,7 @@ class _Stuck:
 
 
 class Session:
-    """One request. Call `start` first, once."""
+    """One request. Call `start` first, once. ``context`` returns the room's context length, which another model may shorten."""
 
     def __init__(
         self,
@@ -106,6 +107,7 @@ class Session:
         now: float,
         drafts: Drafts | None = None,
         chunk_rows: int = CHUNK_ROWS,
+        context: Callable[[], int] = lambda: MAX_POSITION,
     ) -> None:
         self.session = session
         self.recoveries: list[Recovery] = []
@@ -117,6 +119,7 @@ class Session:
         self._self = self_id
         self._request = request
         self._replicas = replicas
+        self._context = context
         self._chunk_rows = (
             min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
         )
@@ -581,19 +584,30 @@ class Session:
             self._progress(now)
             # Hops that saw a later attempt no longer report on this one. Re-send it if a loss is likely.
             return self._again(now) if self._current.nodes & self._refused else []
-        full = self._replacements.full(self.route, bad, now)
-        if not full and any(self._replicas.pending(layers) for layers in found.missing):
+        if self._replacements.full(self.route, bad, now):
+            return self._all_full(bad, reason, found.missing, now)
+        if any(self._replicas.pending(layers) for layers in found.missing):
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
-        if full:
-            patience_s = self._request.stall_s - PLACE_S if self._steps.begun else 0.0
-            self._place_by = min(math.inf if self._passing else self._place_by, now + max(PLACE_S, patience_s))
-            again_s = RETRY_S if self._passing and not self._steps.queues else PLACE_AGAIN_S
-            self._steps.queues, self._passing = True, False
-            if now + again_s <= self._place_by:
-                self._stuck = _Stuck(bad, reason, self._place_by, now + again_s)
-                return []
-        return self._fail(self._unavailable(found.missing, bad, now, pending=False))
+        return self._fail(StageUnavailable(list(found.missing)))
+
+    def _all_full(
+        self, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float
+    ) -> list[Effect]:
+        """No replica has room. Send the step again soon, to wait in a hop's queue."""
+        steps = self._steps
+        if steps.begun and not self._passing:
+            steps.shorten(self._context())
+            if steps.finished:
+                return self._done(steps.finished)
+        patience_s = max(PLACE_S, self._request.stall_s - PLACE_S) if steps.begun else PLACE_S
+        self._place_by = min(math.inf if self._passing else self._place_by, now + patience_s)
+        again_s = RETRY_S if self._passing and not steps.queues else PLACE_AGAIN_S
+        steps.queues, self._passing = True, False
+        if now + again_s > self._place_by:
+            return self._fail(self._unavailable(missing, bad, now, pending=False))
+        self._stuck = _Stuck(bad, reason, self._place_by, now + again_s)
+        return []
 
     def _retry(self, stuck: _Stuck, now: float) -> list[Effect]:
         """Try again to find the layers that are about to be proven."""

@@ -121,6 +121,10 @@ class StepBuilder:
             return "stop"
         return "" if self.left > 0 else "length"
 
+    def shorten(self, context: int) -> None:
+        """End the answer where the ids fill ``context``, or now if they do."""
+        self._max_tokens = min(self._max_tokens, max(context, len(self.ids)) - self.prompt_len)
+
     def open(self, attempt: int, hop: Hop, *, with_answer: bool) -> Open:
         """Ask ``hop`` what it has of the prompt, and of a resumed answer."""
         end = len(self.ids) if with_answer else self.prompt_len

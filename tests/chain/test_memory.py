@@ -147,6 +147,22 @@ def test_the_context_is_what_the_smallest_stage_of_the_best_route_holds():
     run(main)
 
 
+@pytest.mark.parametrize(("tokens", "total"), [(400, 400), (100, 20 + 256 + 1)])
+def test_an_answer_ends_at_the_shorter_context_when_another_model_takes_memory(tokens, total):
+    async def main():
+        async with open_room() as room:
+            node = await room.add(1, WHOLE, kv_bytes=holding(1000, WHOLE))
+
+            def share(_):
+                node.engine.resize_kv(holding(tokens, WHOLE))
+                room.publish()
+
+            out = await room.ask(1, GenerationRequest(prompt_of(1, 20), 900), on_token=room.at(10, share, 0))
+            assert (out.tokens, out.finished.reason) == (reference(prompt_of(1, 20), total - 20, LAYERS), "length")
+
+    run(main)
+
+
 def test_a_death_shortens_the_context_only_when_the_node_stays_away():
     async def main():
         async with open_room() as room:
