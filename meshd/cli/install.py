@@ -16,7 +16,7 @@ from meshd.cli.common import StateDir, state_dir
 from meshd.cli.restart import restart
 from meshd.config import Config
 from meshd.errors import LocalError, UsageError
-from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, InstallFailed
+from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, RESTART_VARIABLE, InstallFailed
 from meshd.install.services.choice import choose
 
 if TYPE_CHECKING:
@@ -31,7 +31,12 @@ def install(
         typer.Argument(help="gguf, torch, torch-pypi or auto. Default: the best llama.cpp for this device."),
     ] = None,
     state: StateDir = None,
-    restarts: Annotated[bool, typer.Option("--restart/--no-restart", help="Restart this device's node.")] = True,
+    restarts: Annotated[
+        bool,
+        typer.Option(
+            "--restart/--no-restart", envvar=RESTART_VARIABLE, show_envvar=False, help="Restart this device's node."
+        ),
+    ] = True,
 ) -> None:
     """Install an engine, and restart this device's node if it runs.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import os
 import platform
 import re
 from collections.abc import Callable, Mapping
@@ -17,7 +18,7 @@ from typing import Final
 
 from meshd.dtypes import DTYPES
 from meshd.inference.llama_engine.devices import llama_may_have_gpus
-from meshd.inference.llama_engine.location import library_folder
+from meshd.inference.llama_engine.location import library_folder, unfinished_mark
 
 # A backend, as torch's version.py names it -> the device files of its drivers on Linux. ``dxg`` is WSL's, ``nvmap`` a Jetson's.
 _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg"), "xpu": ("dri/renderD*", "dxg")}
@@ -27,6 +28,8 @@ _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg
 def _is_there(package: str) -> bool:
     found = importlib.util.find_spec(package)
     if found is None or found.origin is None:  # the latter is a folder that pip left behind
+        return False
+    if os.path.exists(unfinished_mark(package)):  # noqa: PTH110 - never raises
         return False
     return package != "llama_cpp" or library_folder() is not None  # the bindings may come without the library
 

@@ -34,7 +34,9 @@ TORCH_INDEX: Final = "https://download.pytorch.org/whl/cpu"  # PyPI's torch for 
 PROGRESS_S: Final = 10.0
 PIP_S: Final = 4 * 3600.0  # a small board may have to compile
 HELD: Final = "none"  # a file among the engines: nodes add none by themselves
-OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"  # a variable, because an older meshd would refuse a flag
+# What the installer tells `meshd install`. They are variables, because an older meshd would refuse a flag.
+OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
+RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
 
 _MAX_DOWNLOAD: Final = 1 << 24
 _WINDOWS: Final = os.name == "nt"
@@ -351,7 +353,9 @@ def _join_and_equip(program: Path, engine: str | None, link: str | None, offer: 
         status = subprocess.call([program, "join", link]) if link else 0
         if status or engine in (None, "none"):
             return status
-        status = subprocess.call([program, "install", str(engine)], env={**os.environ, OFFER_VARIABLE: offer})
+        # A node that has just been started takes up its first engine as it runs.
+        variables = {**os.environ, OFFER_VARIABLE: offer, RESTART_VARIABLE: str(not link)}
+        status = subprocess.call([program, "install", str(engine)], env=variables)
     finally:
         hold_engines(environment(), held=engine == "none")
     if status and link:

@@ -21,6 +21,7 @@ from typing import Final
 
 from meshd import system
 from meshd.config import Config
+from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, offer, wheel
 from meshd.install.archives import Archive, Download
@@ -111,13 +112,19 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
         raise InstallFailed(f"no engine can be installed: {error}") from None
 
 
-Way = tuple[str, Callable[[], Added]]  # what is said if it fails, and the attempt
+@dataclass(frozen=True, slots=True)
+class _Way:
+    """``engine`` is a key of `ENGINES`. ``lack`` is what is said if the ``attempt`` fails."""
+
+    engine: str
+    lack: str
+    attempt: Callable[[], Added]
 
 
-def _ways(choice: str | None, sources: LlamaSources) -> list[Way]:
-    ready: Way = "no ready llama.cpp", partial(_ready_llama, sources)
-    source: Way = "llama.cpp cannot be compiled", _compiled_llama
-    torch: Way = "no torch", partial(_torch, pypi=choice == "torch-pypi")
+def _ways(choice: str | None, sources: LlamaSources) -> list[_Way]:
+    ready = _Way("llama", "no ready llama.cpp", partial(_ready_llama, sources))
+    source = _Way("llama", "llama.cpp cannot be compiled", _compiled_llama)
+    torch = _Way("torch", "no torch", partial(_torch, pypi=choice == "torch-pypi"))
     if choice in ("torch", "torch-pypi"):
         return [torch]
     if os.environ.get("CMAKE_ARGS") and choice != "auto":  # options that only a build can have
@@ -125,16 +132,37 @@ def _ways(choice: str | None, sources: LlamaSources) -> list[Way]:
     return {"gguf": [ready, source], "auto": [ready, torch, source], None: [ready, source, torch]}[choice]
 
 
-def _first_that_works(ways: list[Way]) -> Added:
+def _first_that_works(ways: list[_Way]) -> Added:
     reasons: list[str] = []
-    for lack, attempt in ways:
+    for way in ways:
         if reasons:
             note(reasons[-1])
         try:
-            return attempt()
+            return _marking_unfinished(way)
         except InstallFailed as failed:
-            reasons.append(f"{lack}: {failed}")
+            reasons.append(f"{way.lack}: {failed}")
     raise InstallFailed("; ".join(reasons))
+
+
+def _marking_unfinished(way: _Way) -> Added:
+    """Take a way. If the power fails or the process is killed meanwhile, half an engine does not count as installed."""
+    kind = ENGINES[way.engine]
+    mark = location.unfinished_mark(kind.packages[0])
+    if cut_short := mark.exists():
+        for package in mark.parents[1].glob("*.dist-info"):
+            if not (package / "RECORD").exists():  # pip writes that last, yet takes a package for installed without it
+                shutil.rmtree(package)
+    forget_installed()
+    if not kind.installed:
+        mark.touch()
+    try:
+        added = way.attempt()
+    except InstallFailed:
+        if not cut_short:  # pip has undone what it began
+            mark.unlink(missing_ok=True)
+        raise
+    mark.unlink(missing_ok=True)
+    return added
 
 
 def requirements(extra: str) -> list[str]:

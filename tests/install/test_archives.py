@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -135,7 +136,8 @@ class Device:
 
 @pytest.fixture
 def device(tmp_path, monkeypatch):
-    return Device(tmp_path, monkeypatch)
+    yield Device(tmp_path, monkeypatch)
+    table.forget_installed()
 
 
 @pytest.mark.parametrize(
@@ -179,7 +181,27 @@ def test_a_library_that_fails_its_trial_is_not_installed(device):
         install_engine("gguf", device.publish(b"crashes", b"crashes"))
     table.forget_installed()
     assert (location.library_folder(), table.ENGINES["llama"].installed) == (None, False)
-    table.forget_installed()
+
+
+def test_an_engine_whose_installation_was_cut_short_is_missing_until_it_is_finished(device, monkeypatch):
+    def power_cut(**_):
+        (device.folder / "half-1.dist-info").mkdir()
+        there.add("torch")
+        raise KeyboardInterrupt
+
+    def installed():
+        table.forget_installed()
+        return table.ENGINES["torch"].installed
+
+    there, finish = {"transformers"}, engines._torch
+    monkeypatch.setattr(table.importlib.util, "find_spec", lambda name: SimpleNamespace(origin=name in there or None))
+    monkeypatch.setattr(engines, "_torch", power_cut)
+    with pytest.raises(KeyboardInterrupt):
+        install_engine("torch", LlamaSources())
+    assert not installed()
+    monkeypatch.setattr(engines, "_torch", finish)
+    install_engine("torch", LlamaSources())
+    assert (installed(), (device.folder / "half-1.dist-info").exists()) == (True, False)
 
 
 def test_a_damaged_library_is_unpacked_again_without_a_network(device):

@@ -22,6 +22,11 @@ def engines_folder() -> Path:
     return (user if Path(__file__).is_relative_to(user) else Path(sysconfig.get_path("purelib"))) / FOLDER
 
 
+def unfinished_mark(package: str) -> Path:
+    """Return the file that exists while an engine's package is being added, and after that was cut short."""
+    return engines_folder() / f"unfinished-{package}"
+
+
 def unpacked_folder() -> Path:
     """Return the folder of an unpacked archive."""
     return engines_folder() / UNPACKED
