@@ -41,6 +41,9 @@ from meshd.models.names import find_model, nearest_model, without_host
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
 
+SLICE_FILES: Final = (
+    "slice-*.gguf"  # copies of layers for llama.cpp: earlier versions kept them, now only a fallback makes any
+)
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
 
 
@@ -325,6 +328,8 @@ class ModelStore:
                     self._put_back(entry, used)
                 if entry.is_dir() and _is_left_over(entry.name, used):
                     shutil.rmtree(entry, ignore_errors=True)
+                elif entry.name.startswith("m-"):
+                    remove_slices(entry)
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
         """Restore a model that was moved away but never replaced. The lock excludes concurrent moves."""
@@ -418,6 +423,14 @@ class ModelStore:
             raise StateError(
                 f"the model store {self.root} cannot be made: {error} (MESHD_STATE_DIR: another place)"
             ) from error
+
+
+def remove_slices(folder: Path) -> None:
+    """Remove a model's `SLICE_FILES`, except those that a process has locked."""
+    for path in folder.glob(SLICE_FILES):
+        with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
+            if system.try_lock(file.fileno()):
+                path.unlink()
 
 
 def second_name(name: str, digest: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import random
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +14,14 @@ import pytest
 import trio
 
 from meshd.cli import run
-from meshd.errors import ModelNotFound, ModelRefused, StoreFull
-from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, write_slice
+from meshd.errors import ModelNotFound, ModelRefused
+from meshd.inference.llama_engine.slices import slice_of, write_gguf
 from meshd.links.interface import Message
 from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import verify_shard
 from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.manifest import MANIFEST_FILE, write_manifest
+from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore, StoredModel
 from meshd.sharing.messages import (
@@ -81,7 +80,7 @@ def test_a_gguf_is_called_by_its_mixture_of_types(
 
 
 def test_a_slice_has_the_bytes_of_its_layers(kept: StoredModel, tmp_path: Path) -> None:
-    path, lock = open_slice(kept.path, LayerRange(2, 5))
+    path = write_slice(kept.path, LayerRange(2, 5), tmp_path / "slice")
     original = {tensor.name: tensor for tensor in gguf.GGUFReader(tmp_path / "tiny-Q4.gguf").tensors}
     reader = gguf.GGUFReader(path)
     found = {tensor.name: tensor for tensor in reader.tensors}
@@ -92,59 +91,21 @@ def test_a_slice_has_the_bytes_of_its_layers(kept: StoredModel, tmp_path: Path) 
     np.testing.assert_array_equal(found["rope_freqs.weight"].data, original["rope_freqs.weight"].data)
     assert len([name for name in found if name.startswith("blk.")]) == 3 * 9
     assert reader.fields["llama.block_count"].contents() == 3
-    lock.close()
 
 
-def test_slices_that_none_uses_are_removed(kept: StoredModel) -> None:
-    first, first_lock = open_slice(kept.path, LayerRange(0, 3))
-    second, second_lock = open_slice(kept.path, LayerRange(3, 6))
-    again, again_lock = open_slice(kept.path, LayerRange(0, 3))
-    assert first == again
-    first_lock.close()
-    second_lock.close()
-    make_room(kept.path, [0, 6])
-    assert (first.exists(), second.exists()) == (True, False)
-    again_lock.close()
-    make_room(kept.path, [0, 3, 6])
-    assert first.exists()  # it is wanted again
-    make_room(kept.path, [0, 6])
-    assert not first.exists()
+def test_the_slices_of_earlier_versions_are_removed_unless_they_are_in_use(kept: StoredModel) -> None:
+    left = kept.path / "slice-0-3.gguf"
+    left.write_bytes(b"GGUF")
+    with slice_of(kept.path, LayerRange(3, 6)).written(lambda _part: None) as used:
+        ModelStore(kept.path.parent).sweep()
+        assert (left.exists(), used.exists()) == (False, True)
+    assert not used.exists()
 
 
-def test_a_slice_that_was_changed_is_written_again(kept):
-    path, lock = open_slice(kept.path, LayerRange(0, 3))
-    lock.close()
-    whole = path.read_bytes()
-    path.write_bytes(whole[:-100] + bytes(100))
-    open_slice(kept.path, LayerRange(0, 3))[1].close()
-    assert path.read_bytes() == whole
-
-
-def test_what_a_killed_process_wrote_of_a_slice_is_removed(kept):
-    with draft_in(kept.path) as draft:
-        make_room(kept.path, [0, 6])
-        assert draft.exists()
-    draft.write_bytes(b"GGUF")  # there, and not locked
-    make_room(kept.path, [0, 6])
-    assert not draft.exists()
-
-
-def test_a_device_with_a_small_disk_keeps_only_its_layers(kept: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a model from the hub: others could not come again."""
-    here = LayerRange(2, 4)
-    size = sum(tensor.size_bytes for tensor in kept.open().tensors_of(here))
-    files = len(list(kept.path.glob("*.safetensors")))
-
-    def require_room(_store: ModelStore, needed: int) -> None:
-        if needed > size or len(list(kept.path.glob("*.safetensors"))) == files:
-            raise StoreFull("the disk is full")
-
-    monkeypatch.setattr(ModelStore, "require_room", require_room)
-    with pytest.raises(StoreFull):
-        make_room(kept.path, [2, 3, 4])
-    write_manifest(kept.path, replace(kept.manifest, source="hub:name"))
-    make_room(kept.path, [2, 3, 4])
-    assert kept.open().held() == (here,)
+def write_slice(folder: Path, layers: LayerRange, path: Path, **more: Any) -> Path:
+    piece = slice_of(folder, layers, **more)
+    write_gguf(path, piece.metadata, piece.parts, lambda _part: None)
+    return path
 
 
 def test_widened_weights_are_those_that_the_blocks_stand_for(kept: StoredModel, tmp_path: Path) -> None:

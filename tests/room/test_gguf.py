@@ -22,7 +22,7 @@ from tests.conftest import ROOT
 from tests.models.hub_server import Hub
 from tests.models.test_hub_gguf import met
 from tests.models.tiny_gguf import tiny_gguf, whole_logits
-from tests.rooms import PATIENCE_S, meshd, streamed, until, whole
+from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -217,9 +217,9 @@ def test_a_node_cuts_its_layers_where_a_later_one_ends(tmp_path):
             until(lambda: [0, 2, 2] in client.get("/mesh/hive")["stages"], "n2 is admitted")
             question = {"tokens": ids, "max_tokens": 8, "route": ["n2", "n1"]}
             before = client.post("/chain", question)["tokens"]
-            wanted = {"slice-0-2.gguf", "slice-2-6.gguf"}
-            until(lambda: {path.name for path in store.rglob("slice-*")} == wanted, "n1 has cut its layers")
+            until(lambda: not list(idle(room)), "n1 is idle, and cuts its layers")
             assert client.post("/chain", question)["tokens"] == before == undisturbed(source, ids, 8)
+        assert not list(store.rglob("slice-*"))
 
 
 def test_replicas_share_products_and_the_partners_end_changes_no_token(tmp_path):

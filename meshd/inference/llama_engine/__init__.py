@@ -1,4 +1,5 @@
 """The llama.cpp engine: runs GGUF models without dequantising them, in its own process, without torch.
 
-`slices` writes the file that the library loads, `library` has the bindings, and `stage` holds sessions and computes.
+`slices` describes what the library loads, `weights` maps that from the store, `library` has the bindings, and `stage` holds
+sessions and computes.
 """

@@ -18,6 +18,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
     """Load a llama.cpp stage."""
     from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
+    from meshd.inference.llama_engine.weights import loading_warnings  # noqa: PLC0415  # the same
 
     stage = LlamaStage(
         Path(config.folder),
@@ -29,7 +30,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         exact=config.deterministic,
         progress=lambda part: progress(0.9 * part),
     )
-    warnings = stage.measure()
+    warnings = [*stage.measure(), *loading_warnings()]
     return stage, messages.Loaded(
         dtype=stage.dtype,
         arith=stage.arith,

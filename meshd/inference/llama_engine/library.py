@@ -7,9 +7,11 @@ MemoryError for a context that does not fit.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,12 +24,16 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import gpus, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
+from meshd.inference.llama_engine.slices import Slice
+from meshd.inference.llama_engine.weights import ModelWeights, can_fill
+from meshd.models.files import disk_errors
 
 VERSION: Final = str(lib.__version__)
 
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _MANY: Final = 1 << 30
+_UNMAPPED: Final = 0  # llama_load_mode
 
 
 class _Traits(ctypes.Structure):
@@ -71,10 +77,17 @@ def describe() -> str:
 
 
 class Model:
-    """A memory-mapped slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type.
-    ``gpu`` names the GPU that gets all layers. ``weights`` False loads only the vocabulary."""
+    """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``gpu``
+    names the GPU that gets all layers. ``progress`` receives 0..1."""
 
-    def __init__(self, path: Path, *, repacked: bool = False, gpu: str = "", weights: bool = True) -> None:
+    def __init__(
+        self,
+        piece: Slice,
+        *,
+        repacked: bool = False,
+        gpu: str = "",
+        progress: Callable[[float], None] = lambda _part: None,
+    ) -> None:
         start()
         found = [(each.model, handle) for each, handle in gpus() if each.name == gpu] if gpu else []
         if gpu and not found:
@@ -84,13 +97,59 @@ class Model:
         self._devices = (_ADDRESS * 2)(*(handle for _, handle in found))
         options = lib.llama_model_default_params()
         options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
-        options.use_extra_bufts, options.vocab_only = repacked, not weights
-        self.handle = lib.llama_model_load_from_file(os.fsencode(path), options)
-        if not self.handle:
-            raise ModelRefused(f"llama.cpp does not load {path.name}: {_last_error()}")
+        options.use_extra_bufts = repacked
+        with contextlib.ExitStack() as held:
+            self.handle = (_load_in_place if can_fill() else _load_a_copy)(piece, options, held, progress)
+            self._held = held.pop_all()
         self.width = int(lib.llama_model_n_embd(self.handle))
-        self._vocabulary = lib.llama_model_get_vocab(self.handle)
-        self.vocabulary = int(lib.llama_vocab_n_tokens(self._vocabulary))
+        self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
+
+    def close(self) -> None:
+        """Free the memory. Its contexts must be closed already."""
+        self._held.close()
+
+
+def _load_in_place(piece: Slice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
+    options.no_alloc, options.load_mode = True, _UNMAPPED
+    weights = held.enter_context(contextlib.closing(ModelWeights(piece)))
+    with piece.outline() as path:
+        handle = _load(path, options)
+    held.callback(lib.llama_model_free, handle)
+    with disk_errors(piece.folder):
+        weights.fill(handle, options, progress)
+    return handle
+
+
+def _load_a_copy(piece: Slice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
+    def report(part: float, _data: int) -> bool:
+        progress(0.5 + part / 2)
+        return True
+
+    path = held.enter_context(piece.written(lambda part: progress(part / 2)))
+    if options.use_extra_bufts:  # else the library keeps the file's pages beside the repacked weights
+        options.load_mode = _UNMAPPED
+    options.progress_callback = type(options.progress_callback)(report)
+    handle = _load(path, options)
+    held.callback(lib.llama_model_free, handle)
+    return handle
+
+
+def _load(path: Path, options: Any) -> int:
+    handle = lib.llama_model_load_from_file(os.fsencode(path), options)
+    if not handle:
+        raise ModelRefused(f"llama.cpp does not load the model: {_last_error()}")
+    return int(handle)
+
+
+class Vocabulary:
+    """The library's tokenizer for the GGUF at ``path``."""
+
+    def __init__(self, path: Path) -> None:
+        start()
+        self._devices = (_ADDRESS * 1)()
+        options = lib.llama_model_default_params()
+        options.devices, options.vocab_only = ctypes.addressof(self._devices), True
+        self._vocabulary = lib.llama_model_get_vocab(_load(path, options))
 
     def tokenize(self, text: str) -> list[int]:
         """The ids of ``text``, in which control tokens are read as such. No begin token is added."""
@@ -109,10 +168,6 @@ class Model:
         """The ids that the library prepends to raw text."""
         adds = lib.llama_vocab_get_add_bos(self._vocabulary)
         return [int(lib.llama_vocab_bos(self._vocabulary))] if adds else []
-
-    def close(self) -> None:
-        """Unmap it. Its contexts must be closed already."""
-        lib.llama_model_free(self.handle)
 
 
 class Context:

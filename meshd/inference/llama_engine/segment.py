@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 
 import numpy as np
 
-from meshd.errors import Busy, EngineFailed
+from meshd.errors import Busy, EngineFailed, MeshdError
 from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
 from meshd.inference.llama_engine.graph import LOGITS, Pass
 from meshd.inference.llama_engine.library import Context, Model, widen
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import PASS_ROWS, Pool, PoolShape
-from meshd.inference.llama_engine.slices import draft_in, make_room, open_slice, remove_unused, write_slice
+from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.models.gguf.architectures import (
     Metadata,
@@ -34,6 +33,8 @@ from meshd.models.gguf.architectures import (
     recurrent_layers,
     windowed_layers,
 )
+from meshd.models.spec import tensors_of
+from meshd.models.store import remove_slices
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
@@ -45,7 +46,7 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 @dataclass(frozen=True, slots=True)
 class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, from widened weights, as a qspec needs it.
-    ``temporary``: their files are not kept. ``before_growth``: see `PoolShape`."""
+    ``before_growth``: see `PoolShape`."""
 
     metadata: Metadata
     gpu: str
@@ -56,7 +57,6 @@ class SegmentSettings:
     most_cells: int
     repacked: bool
     precise: bool
-    temporary: bool
     before_growth: Callable[[], None]
 
 
@@ -74,19 +74,8 @@ class Segment:
         self._settings = settings
         self._rules = architecture_of(settings.metadata)
         self._blocks = layout_of(settings.metadata, layers).real
-        self._lock: BinaryIO | None = None
-        self._draft: Path | None = None
-        if settings.temporary:
-            with draft_in(folder) as draft:
-                write_slice(folder, layers, draft, widen=widen if settings.precise else None)
-                self._model, self._draft = Model(draft), draft
-        else:
-            path, self._lock = open_slice(folder, layers, progress)
-            try:
-                self._model = Model(path, repacked=settings.repacked, gpu=settings.gpu)
-            except BaseException:
-                self._lock.close()
-                raise
+        piece = slice_of(folder, layers, widen=widen if settings.precise else None)
+        self._model = Model(piece, repacked=settings.repacked, gpu=settings.gpu, progress=progress)
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         metadata = settings.metadata
         shape = PoolShape(
@@ -110,10 +99,6 @@ class Segment:
         """Free the memory. The segment is unusable afterwards."""
         self._context.close()
         self._model.close()
-        if self._lock is not None:
-            self._lock.close()
-        if self._draft is not None:
-            self._draft.unlink(missing_ok=True)  # Windows kept it while it was mapped
 
     # --- computation --------------------------------------------------------------------------------------------------
 
@@ -244,8 +229,7 @@ class Segments:
         self, folder: Path, edges: Sequence[int], settings: SegmentSettings, progress: Callable[[float], None]
     ) -> None:
         self._folder, self._settings = folder, settings
-        if not settings.temporary:
-            make_room(folder, edges)
+        remove_slices(folder)
 
         def report(layers: LayerRange, part: float) -> None:
             progress((layers.start - edges[0] + part * len(layers)) / (edges[-1] - edges[0]))
@@ -253,7 +237,6 @@ class Segments:
         parts = [LayerRange(start, end) for start, end in pairwise(edges)]
         self._all = [Segment(folder, layers, settings, partial(report, layers)) for layers in parts]
         self._tried = set(edges)
-        self._cutting: tuple[int, list[LayerRange], Future[None]] | None = None
 
     def __iter__(self) -> Iterator[Segment]:
         return iter(self._all)
@@ -268,29 +251,17 @@ class Segments:
         for segment in self._all:
             segment.pool.most_cells = most_cells
 
-    def prepare_cut(self, layer: int) -> None:
-        """Have a thread write the slices for a cut before ``layer``. Each place is tried once: the disk may be full."""
-        if layer in self._tried or self._cutting is not None or len(self._all) >= MOST_SEGMENTS:
-            return
+    def cut(self, layer: int) -> bool:
+        """Load the segment that has ``layer`` inside it again as two. True: all sessions' keys and values are lost."""
+        if layer in self._tried or len(self._all) >= MOST_SEGMENTS:
+            return False
         self._tried.add(layer)
         index, old = next((index, each.layers) for index, each in enumerate(self._all) if layer in each.layers)
-        halves = [LayerRange(old.start, layer), LayerRange(layer, old.end)]
-
-        def write() -> None:
-            for half in halves:
-                open_slice(self._folder, half)[1].close()
-
-        writer = ThreadPoolExecutor(1)
-        self._cutting = index, halves, writer.submit(write)
-        writer.shutdown(wait=False)
-
-    def finish_cut(self) -> bool:
-        """Use the slices that `prepare_cut` has written, if there are any. True: all sessions' keys and values are lost."""
-        if self._cutting is None or not self._cutting[2].done():
+        try:
+            tensors_of(self._folder, old)
+        except MeshdError:  # the model was removed, and is served from memory
             return False
-        (index, halves, written), self._cutting = self._cutting, None
-        if cut := written.exception() is None:
-            self._all.pop(index).close()  # first, so that no weight is in memory twice
-            self._all[index:index] = [Segment(self._folder, half, self._settings) for half in halves]
-        remove_unused(self._folder)
-        return cut
+        self._all.pop(index).close()  # first, so that no weight is in memory twice
+        halves = LayerRange(old.start, layer), LayerRange(layer, old.end)
+        self._all[index:index] = [Segment(self._folder, half, self._settings) for half in halves]
+        return True

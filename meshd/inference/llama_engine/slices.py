@@ -1,30 +1,29 @@
-"""Writes a range of a stored GGUF model as a GGUF of its own, which llama.cpp loads as a small model.
+"""Describes a range of a stored GGUF model as a GGUF of its own (a *slice*), which llama.cpp loads as a small model.
 
-The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs one file with layers numbered from 0.
-This slice is written when a range is first loaded and memory-mapped from then on. The library receives rows, never token ids.
-Every slice but the last therefore has a dummy vocabulary, whose table and head are holes in a sparse file.
+The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs a model with layers numbered from 0, so
+a slice renames them and says where each lies. No weight is copied for that (`weights.py`). The library receives rows, never token
+ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros.
 
-A slice in use is locked; `make_room` removes unused ones. Errors: ModelRefused; StoreFull and StateError from the disk.
+Errors: ModelRefused; StoreFull and StateError from the disk.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import secrets
 import struct
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 import gguf
 import numpy as np
 
 from meshd import system
-from meshd.errors import ModelRefused, StoreFull
+from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo
 from meshd.models.files import disk_errors
 from meshd.models.gguf.architectures import (
@@ -38,7 +37,7 @@ from meshd.models.gguf.architectures import (
 )
 from meshd.models.manifest import read_manifest
 from meshd.models.spec import open_folder
-from meshd.models.store import ModelStore
+from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
 Widen = Callable[[bytes, gguf.GGMLQuantizationType], Any]
@@ -46,11 +45,7 @@ Widen = Callable[[bytes, gguf.GGMLQuantizationType], Any]
 
 STAND_IN_TOKENS: Final = 32
 _ALIGNMENT: Final = 32
-_PIECE_BYTES: Final = 16 << 20
-_PREFIX: Final = "slice-"
-_WRITTEN: Final = 1_000_000_000
-"""The modification time of every slice. One with another time was changed, or copied without its holes, and is written again from
-the verified tensors. A new layout of slices needs a new value."""
+_PIECE_BYTES: Final = 64 << 10  # widened, a piece still fits the processor's cache
 _SMALLEST: Final = [gguf.GGMLQuantizationType[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 _SCALARS: Final = {
@@ -70,12 +65,14 @@ _SCALARS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One tensor of a slice, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros."""
+    """One tensor of a slice, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros.
+    ``place``: the file and the offset at which the store has these very bytes."""
 
     name: str
     kind: gguf.GGMLQuantizationType
     shape: tuple[int, ...]
     pieces: Callable[[], Iterable[Any]] | None
+    place: tuple[Path, int] | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -83,104 +80,50 @@ class Part:
         return int(np.prod(self.shape, dtype=np.int64)) // values * size
 
 
-def make_room(folder: Path, edges: Sequence[int]) -> None:
-    """Free disk space for the slices between ``edges`` by removing unused slices of other ranges. If space is still short, drop
-    the other layers of a hub model, since they can be fetched again. Raises StoreFull."""
-    parts = [LayerRange(start, end) for start, end in pairwise(edges)]
-    with disk_errors(folder):
-        remove_unused(folder, [_path(folder, part) for part in parts])
-        model, store = open_folder(folder), ModelStore(folder.parent)
-        new = [tensor for part in parts if not _path(folder, part).exists() for tensor in model.tensors_of(part)]
-        size = sum(tensor.size_bytes for tensor in new)
-        try:
-            store.require_room(size)
-        except StoreFull:
-            if not read_manifest(folder).source.startswith("hub:"):
-                raise
-            needed = {tensor.file for tensor in model.tensors_of(LayerRange(edges[0], edges[-1]))}
-            for file in {tensor.file for tensor in model.checkpoint.tensors.values()} - needed:
-                (folder / file).unlink()
-            store.require_room(size)
+@dataclass(frozen=True, slots=True)
+class Slice:
+    """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``."""
 
+    folder: Path
+    metadata: Mapping[str, tuple[str, Any]]
+    parts: list[Part]
 
-def _path(folder: Path, layers: LayerRange) -> Path:
-    return folder / f"{_PREFIX}{layers.start}-{layers.end}.gguf"
-
-
-def open_slice(
-    folder: Path, layers: LayerRange, progress: Callable[[float], None] = lambda _part: None
-) -> tuple[Path, BinaryIO]:
-    """The slice file for ``layers`` and its lock. Keep the lock open while the file is in use."""
-    path = _path(folder, layers)
-    with disk_errors(folder):
-        while True:
-            if not _is_as_written(path):
-                with draft_in(folder) as draft:
-                    write_slice(folder, layers, draft, progress=progress)
-                    os.utime(draft, (_WRITTEN, _WRITTEN))
-                    system.flush(draft)  # a power cut must not leave a partial slice
-                    draft.replace(path)
-            with contextlib.suppress(FileNotFoundError):  # another process has just removed it
-                file = path.open("rb")
-                system.lock(file.fileno(), shared=True)
-                if path.exists() and os.path.samestat(path.stat(), os.fstat(file.fileno())):
-                    break
-                file.close()
-    return path, file
-
-
-def _is_as_written(path: Path) -> bool:
-    try:
-        return path.stat().st_mtime == _WRITTEN
-    except FileNotFoundError:
-        return False
-
-
-@contextlib.contextmanager
-def draft_in(folder: Path) -> Iterator[Path]:
-    """A temporary file, named and locked like a slice so that `remove_unused` cleans up after a killed process."""
-    path = folder / f"{_PREFIX}{secrets.token_hex(8)}.gguf"
-    with open(path, "xb+", opener=system.open_movable) as lock:
-        system.lock(lock.fileno(), shared=True)
-        try:
+    @contextlib.contextmanager
+    def outline(self) -> Iterator[Path]:
+        """A temporary GGUF with the slice's header, and a hole that takes no room in place of its tensors."""
+        with disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryDirectory() as folder:
+            path = Path(folder) / "outline.gguf"
+            write_gguf(path, self.metadata, [replace(part, pieces=None) for part in self.parts], lambda _part: None)
             yield path
-        finally:
-            with contextlib.suppress(FileNotFoundError, PermissionError):  # Windows keeps a file while it is mapped
-                path.unlink()
+
+    @contextlib.contextmanager
+    def written(self, progress: Callable[[float], None]) -> Iterator[Path]:
+        """The whole slice as a temporary GGUF beside the model. It is locked, so that `remove_slices` can clean up after a killed
+        process."""
+        ModelStore(self.folder.parent).require_room(sum(part.size_bytes for part in self.parts))
+        path = self.folder / SLICE_FILES.replace("*", secrets.token_hex(8))
+        with contextlib.ExitStack() as stack:
+            with disk_errors(self.folder):
+                lock = stack.enter_context(open(path, "xb+", opener=system.open_movable))
+                stack.callback(path.unlink, missing_ok=True)
+                system.lock(lock.fileno(), shared=True)
+                write_gguf(path, self.metadata, self.parts, progress)
+            yield path
 
 
-def remove_unused(folder: Path, kept: Container[Path] = ()) -> None:
-    """Remove the slices that no process has open."""
-    for path in folder.glob(f"{_PREFIX}*.gguf"):
-        if path not in kept:
-            with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
-                if system.try_lock(file.fileno()):
-                    path.unlink()
-
-
-def write_slice(
-    folder: Path,
-    layers: LayerRange,
-    path: Path,
-    *,
-    widen: Widen | None = None,
-    progress: Callable[[float], None] = lambda _part: None,
-) -> None:
-    """Write the slice. ``widen`` stores all matrices as float32, up to eight times the size. ``progress`` receives 0..1."""
-    model = open_folder(folder)
-    facts = facts_of(model.config)
-    if facts is None:
-        raise ModelRefused(f"{folder.name} is not a GGUF model")
-    layout = layout_of(facts.values, layers)
-    held = {tensor.name: _stored(facts, folder, tensor) for tensor in model.tensors_of(layers)}
-    ends = _head(held) if layers.end == layer_count(facts.values) else _stand_in_head(facts)
-    parts = [*ends, *_blocks(facts, folder, held, layout), *_shared(facts, layout)]
-    write_gguf(
-        path,
-        _metadata(facts, layout, parts),
-        parts if widen is None else [_widened(part, widen) for part in parts],
-        progress,
-    )
+def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) -> Slice:
+    """The slice for ``layers``. ``widen`` makes all its matrices float32, up to eight times the size."""
+    with disk_errors(folder):
+        model = open_folder(folder)
+        facts = facts_of(model.config)
+        if facts is None:
+            raise ModelRefused(f"{folder.name} is not a GGUF model")
+        layout = layout_of(facts.values, layers)
+        held = {tensor.name: _stored(facts, folder, tensor) for tensor in model.tensors_of(layers)}
+        ends = _head(held) if layers.end == layer_count(facts.values) else _stand_in_head(facts)
+        parts = [*ends, *_blocks(facts, folder, held, layout), *_shared(facts, layout)]
+    metadata = _metadata(facts, layout, parts)
+    return Slice(folder, metadata, parts if widen is None else [_widened(part, widen) for part in parts])
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
@@ -203,7 +146,7 @@ def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> d
 
 
 def _head(held: Mapping[str, Part]) -> list[Part]:
-    """The output tensors. The library requires a token table even with an untied head, and reads every mapped byte. That table is
+    """The output tensors. The library requires a token table even with an untied head, but never uses it. That table is
     therefore a hole of the smallest type. (The first stage does its own embedding lookup.)"""
     if "output.weight" not in held:
         return [held["token_embd.weight"], held["output_norm.weight"]]
@@ -237,7 +180,9 @@ def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
 
 def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo) -> Part:
     part = _hole(tensor.name, facts.types[tensor.name], tensor.shape)
-    return replace(part, pieces=partial(_read, folder / tensor.file, tensor))
+    return replace(
+        part, pieces=partial(_read, folder / tensor.file, tensor), place=(folder / tensor.file, tensor.start)
+    )
 
 
 def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
@@ -266,7 +211,7 @@ def _widened(part: Part, widen: Widen) -> Part:
     if pieces is None or part.kind == f32:
         return part
 
-    return replace(part, kind=f32, pieces=lambda: (widen(data, part.kind) for data in pieces()))
+    return replace(part, kind=f32, place=None, pieces=lambda: (widen(data, part.kind) for data in pieces()))
 
 
 def write_gguf(

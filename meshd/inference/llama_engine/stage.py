@@ -69,6 +69,9 @@ _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
 _RELEASED_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")  # the models that released nodes repack on x86
 _RECORDING_BYTES: Final = 64 * MB
+_RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
+_RECORDED_LAYERS: Final = 8
+_MOST_WIDENED: Final = 8  # 4 bits to 32
 
 
 class LlamaState:
@@ -134,7 +137,7 @@ class LlamaState:
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
     ``precise`` computes in float32 from widened weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
-    A ``temporary`` stage leaves no file behind. Raises ModelRefused, StoreFull."""
+    Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
     splits_blocks = False
@@ -150,7 +153,6 @@ class LlamaStage:
         gpu: str = "",
         exact: bool = True,
         precise: bool = False,
-        temporary: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored = open_folder(folder)
@@ -191,7 +193,6 @@ class LlamaStage:
             self._most_cells,
             repacked,
             precise,
-            temporary or precise,
             lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
         )
         inner = set() if self._skips_layers else {cut for cut in cuts if layers.start < cut < layers.end}
@@ -252,9 +253,8 @@ class LlamaStage:
         self._keep_limit()
         if self._skips_layers:
             return False
-        self._segments.prepare_cut(self.entered)
         with self._products.lock:
-            if cut := self._segments.finish_cut():
+            if cut := self._segments.cut(self.entered):
                 self._products.reload()
         return cut
 
@@ -557,22 +557,24 @@ class LlamaStage:
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
-    """Yield one float32 stage per layer from ``start`` on. Stages start quickly, and only one widened file is on disk at a
-    time."""
-    return _single_layers(folder, range(start, spec.num_layers), precise=True)
+    """Yield float32 stages for the layers from ``start`` on, one after the other."""
+    return _few_layers(folder, spec, start, precise=True)
 
 
 def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
-    """Yield one quantised stage per layer, as served on a CPU."""
-    return _single_layers(folder, range(spec.num_layers), precise=False)
+    """Yield stages for all layers as they are served on a CPU, one after the other."""
+    return _few_layers(folder, spec, 0, precise=False)
 
 
-def _single_layers(folder: Path, layers: range, *, precise: bool) -> Iterator[LlamaStage]:
-    for layer in layers:
-        here = LayerRange(layer, layer + 1)
-        stage = LlamaStage(
-            folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise, temporary=True
-        )
+def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> Iterator[LlamaStage]:
+    """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
+    facts = facts_of(open_folder(folder).config)
+    together = facts is not None and not architecture_of(facts.values).recurrent and tensors_are_known()
+    size = max(spec.layer_bytes) * (_MOST_WIDENED if precise else 1)
+    count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
+    for layer in range(start, spec.num_layers, count):
+        here = LayerRange(layer, min(layer + count, spec.num_layers))
+        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
         yield stage
         stage.close()
 

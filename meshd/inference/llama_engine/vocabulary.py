@@ -11,7 +11,7 @@ from typing import Any
 from gguf import TokenType
 from tokenizers import AddedToken
 
-from meshd.inference.llama_engine.library import Model
+from meshd.inference.llama_engine.library import Vocabulary
 from meshd.inference.llama_engine.slices import write_gguf
 
 
@@ -28,7 +28,7 @@ class LibraryTokenizer:
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "vocabulary.gguf"
             write_gguf(path, given, [], lambda _part: None)
-            self._model = Model(path, weights=False)
+            self._model = Vocabulary(path)
         self._splitter = splitter
         self._added = {
             index: AddedToken(self._tokens[index], special=kind != TokenType.USER_DEFINED)

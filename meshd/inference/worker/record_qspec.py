@@ -146,12 +146,14 @@ def _measure_noise(recording: Recording, folder: Path, spec: ModelSpec, progress
     recorded = recording.rows(0, spec.hidden_size)
     drifting = recorded[:_DRIFT_PROMPTS]
     for stage in importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec):
-        fresh = [stage.forward(stage.layers, rows) for rows in recorded[:_OWN_PROMPTS]]
-        drifting = [stage.forward(stage.layers, rows) for rows in drifting]
-        recorded = recording.rows(stage.layers.end, spec.hidden_size)
-        own.append(np.median(_distances(fresh, recorded)))
-        drift.append(np.quantile(_distances(drifting, recorded), 0.75))  # different expert choices cause a long tail
-        progress(stage.layers.end)
+        for layer in range(stage.layers.start, stage.layers.end):
+            here = LayerRange(layer, layer + 1)
+            fresh = [stage.forward(here, rows) for rows in recorded[:_OWN_PROMPTS]]
+            drifting = [stage.forward(here, rows) for rows in drifting]
+            recorded = recording.rows(here.end, spec.hidden_size)
+            own.append(np.median(_distances(fresh, recorded)))
+            drift.append(np.quantile(_distances(drifting, recorded), 0.75))  # other experts cause a long tail
+            progress(here.end)
     recording.writer.noise(own, drift)
 
 

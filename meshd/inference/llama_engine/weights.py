@@ -1,0 +1,242 @@
+"""Gives llama.cpp the weights of a slice straight from the store, so that they are on the disk once, and in memory once.
+
+The library's loader reads only whole GGUF files. So it gets the slice's *outline*: the header, and a hole where the tensors would
+be. With ``no_alloc`` it builds the model from that and chooses each tensor's kind of memory, but reads nothing. `ModelWeights`
+then fills the tensors in. Those that the processor uses as they are point into the mapped files of the store, which all processes
+share. Those that are repacked or go to a GPU are copied one at a time, and their pages of the file are let go.
+
+This relies on two things that ``llama.h`` does not promise, and checks both: the model's list of tensors can be reached by its
+C++ name (`can_fill`; not on Windows), and the model keeps a copy of its parameters, in which ``no_alloc`` must be cleared before
+a context is made. Errors: EngineFailed, MemoryError, StoreFull.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import mmap
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from meshd import device
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.devices import shared_library
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.slices import Part, Slice
+from meshd.models.store import ModelStore
+from meshd.vocabulary import MB
+
+_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_WORD: Final = ctypes.sizeof(_ADDRESS)
+_LISTS: Final = (
+    "_Z29llama_internal_get_tensor_mapB5cxx11PK11llama_model",
+    "_Z29llama_internal_get_tensor_mapPK11llama_model",
+)
+_BY_NAME: Final = "_ZNK11llama_model10get_tensorEPKc"
+_MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
+_WEIGHTS: Final = 1  # ggml_backend_buffer_usage
+_VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
+_PIECE_BYTES: Final = 16 * MB
+
+
+@functools.cache
+def _symbols() -> tuple[Any, ...]:
+    llama = shared_library("llama")
+    listing = next((llama[name] for name in _LISTS if hasattr(llama, name)), None)
+    if listing is None or not hasattr(llama, _BY_NAME):
+        return ()
+    by_name = llama[_BY_NAME]
+    listing.restype, listing.argtypes = ctypes.POINTER(_SIZE), [_ADDRESS]
+    by_name.restype, by_name.argtypes = _ADDRESS, [_ADDRESS, ctypes.c_char_p]
+    return listing, by_name
+
+
+def can_fill() -> bool:
+    """Whether this build lets `ModelWeights` reach a model's tensors. If not, a slice must be written out in full."""
+    return bool(_symbols()) and tensors_are_known()
+
+
+def loading_warnings() -> list[str]:
+    """What it costs if this build cannot be given its weights from the store."""
+    cost = (
+        "this build of llama.cpp cannot map the stored weights: each load writes its layers to the disk a second time"
+    )
+    return [] if can_fill() else [cost]
+
+
+class ModelWeights:
+    """The memory behind a model's tensors. Close it after the model."""
+
+    def __init__(self, piece: Slice) -> None:
+        self._slice = piece
+        self._parts = {part.name: part for part in piece.parts}
+        self._files: dict[Path, mmap.mmap] = {}
+        self._memory: list[Array] = []  # that tensors point into
+        self._buffers: list[int] = []
+        made = sum(part.size_bytes for part in piece.parts if part.pieces is not None and part.place is None)
+        self._spills = made > _PIECE_BYTES and made > device.memory().free // 2
+        if self._spills:
+            ModelStore(piece.folder.parent).require_room(made)
+
+    def fill(self, model: int, options: Any, progress: Callable[[float], None]) -> None:
+        """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
+        tensors = sorted(self._tensors(model), key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
+        total, done = sum(self._part(tensor).size_bytes for tensor in tensors), 0
+
+        def advance(size: int) -> None:
+            nonlocal done
+            done += size
+            progress(done / total)
+
+        for kind, same in groupby(tensors, _kind):
+            for tensor, buffer, address in (
+                self._mapped(same, advance) if _is_host(kind) else self._allocated(kind, same)
+            ):
+                tensor.buffer = None  # the library's empty stand-in
+                place = function("backend_tensor_alloc", ctypes.c_int, _ADDRESS, _ADDRESS, _ADDRESS)
+                if place(buffer, ctypes.addressof(tensor), address):
+                    raise EngineFailed(f"llama.cpp does not take {tensor.name.decode()}")
+                if not _is_host(kind):
+                    self._copy(tensor, advance)
+        _parameters_in(model, options).no_alloc = False
+
+    def close(self) -> None:
+        """Free the memory, and unmap the files."""
+        while self._buffers:
+            function("backend_buffer_free", None, _ADDRESS)(self._buffers.pop())
+        self._memory.clear()
+        self._files.clear()
+
+    def _part(self, tensor: GgmlTensor) -> Part:
+        return self._parts[tensor.name.decode()]
+
+    def _tensors(self, model: int) -> list[GgmlTensor]:
+        """All of them: a tied head is there twice if its two uses want different memory. The list is a vector of pairs of a
+        string and an address, and the size of a string depends on the C++ library."""
+        listing, by_name = _symbols()
+        named = {by_name(model, name.encode()) for name in self._parts} - {None}
+        begin, end = listing(model)[:2]
+        words = list((_SIZE * ((end - begin) // _WORD)).from_address(begin))
+        pair = next((index for index, word in enumerate(words, 1) if word in named), 1)
+        addresses = words[pair - 1 :: pair]
+        if len(words) % pair or not named <= set(addresses) or len(addresses) > 2 * len(named):
+            raise EngineFailed("this llama.cpp keeps a model's tensors in an unknown way")
+        return [GgmlTensor.from_address(address) for address in addresses]
+
+    # --- tensors that are used as they are ----------------------------------------------------------------------------
+
+    def _mapped(
+        self, tensors: Iterator[GgmlTensor], advance: Callable[[int], None]
+    ) -> Iterator[tuple[GgmlTensor, int, int]]:
+        for tensor in tensors:
+            data = self._bytes(self._part(tensor), advance)
+            self._memory.append(data)
+            before = data.ctypes.data % mmap.PAGESIZE  # a buffer must be aligned
+            wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
+            yield tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data
+
+    def _bytes(self, part: Part, advance: Callable[[int], None]) -> Array:
+        """A part in this process's memory: pages of the store, if it lies there as it is needed."""
+        size = part.size_bytes
+        if part.pieces is None:
+            advance(size)
+            return np.frombuffer(
+                mmap.mmap(-1, size, access=mmap.ACCESS_COPY), np.uint8
+            )  # takes no memory while only read
+        if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
+            data = np.frombuffer(self._file(part.place[0]), np.uint8, size, part.place[1])
+            for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
+                advance(len(piece := data[at : at + _PIECE_BYTES]))
+                piece[:: mmap.PAGESIZE].max()
+            return data
+        data, at = np.frombuffer(self._scratch(size), np.uint8), 0
+        for piece in part.pieces():
+            made = np.frombuffer(piece, np.uint8)
+            data[at : at + len(made)] = made
+            at += len(made)
+            advance(len(made))
+        return data
+
+    def _file(self, path: Path) -> mmap.mmap:
+        if path not in self._files:
+            with path.open("rb") as file:
+                self._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        return self._files[path]
+
+    def _scratch(self, size: int) -> mmap.mmap:
+        """Memory for a part that is made, such as a widened one. If the device has too little, a nameless file backs it."""
+        if self._spills:
+            with tempfile.TemporaryFile(dir=self._slice.folder) as file:
+                file.truncate(size)
+                return mmap.mmap(file.fileno(), size)
+        memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
+        if sys.platform == "linux":
+            with contextlib.suppress(OSError):
+                memory.madvise(mmap.MADV_HUGEPAGE)  # else page faults take longer than the widening
+        return memory
+
+    # --- tensors that are copied --------------------------------------------------------------------------------------
+
+    def _allocated(self, kind: int, tensors: Iterator[GgmlTensor]) -> Iterator[tuple[GgmlTensor, int, int]]:
+        """Places in as few buffers of that kind as it allows."""
+        alignment, most = (
+            function(f"backend_buft_get_{what}", _SIZE, _ADDRESS)(kind) for what in ("alignment", "max_size")
+        )
+        size_of = function("backend_buft_get_alloc_size", _SIZE, _ADDRESS, _ADDRESS)
+        groups: list[list[tuple[GgmlTensor, int]]] = [[]]
+        for tensor in tensors:
+            size = -(-size_of(kind, ctypes.addressof(tensor)) // alignment) * alignment
+            if groups[-1] and sum(size for _, size in groups[-1]) + size > most:
+                groups.append([])
+            groups[-1].append((tensor, size))
+        for group in groups:
+            allocate = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)
+            buffer = self._keep(allocate(kind, sum(size for _, size in group)))
+            address = function("backend_buffer_get_base", _ADDRESS, _ADDRESS)(buffer)
+            for tensor, size in group:
+                yield tensor, buffer, address
+                address += size
+
+    def _copy(self, tensor: GgmlTensor, advance: Callable[[int], None]) -> None:
+        part = self._part(tensor)
+        data = self._bytes(part, advance)
+        put = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        put(ctypes.addressof(tensor), data.ctypes.data, 0, len(data))
+        if sys.platform != "win32" and part.place is not None and (file := self._files.get(part.place[0])):
+            file.madvise(
+                mmap.MADV_DONTNEED
+            )  # the system maps pages around those that are read, so let the whole file go
+
+    def _keep(self, buffer: int | None) -> int:
+        if not buffer:
+            raise MemoryError("no room for the weights")
+        function("backend_buffer_set_usage", None, _ADDRESS, ctypes.c_int)(buffer, _WEIGHTS)
+        self._buffers.append(buffer)
+        return buffer
+
+
+def _kind(tensor: GgmlTensor) -> int:
+    """The buffer type that the library has chosen for it."""
+    return function("backend_buffer_get_type", _ADDRESS, _ADDRESS)(tensor.buffer)
+
+
+def _is_host(kind: int) -> bool:
+    return function("backend_buft_is_host", ctypes.c_bool, _ADDRESS)(kind)
+
+
+def _parameters_in(model: int, options: Any) -> Any:
+    """The model's copy of ``options``. It begins with the address of our list of devices, which nothing else has."""
+    first = ctypes.c_size_t.from_buffer_copy(options).value
+    for address in range(model, model + _MODEL_CAP_BYTES, _WORD):
+        if _SIZE.from_address(address).value == first:
+            copy = type(options).from_address(address)
+            if (copy.n_gpu_layers, copy.load_mode, copy.no_alloc) == (options.n_gpu_layers, options.load_mode, True):
+                return copy
+    raise EngineFailed("this llama.cpp keeps a model's parameters in an unknown way")
