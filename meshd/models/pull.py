@@ -35,8 +35,9 @@ from meshd.models.checkpoint import (
 from meshd.models.digest import damaged_tensors, make_manifest, verify_small_files
 from meshd.models.files import Progress, disk_errors
 from meshd.models.gguf.convert import convert_gguf
-from meshd.models.gguf.keep import keep_gguf
+from meshd.models.gguf.keep import keep_gguf, lay_out
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
+from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, choose_gguf, fetch_layers, find_places, gguf_models, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, read_manifest, write_manifest
 from meshd.models.repair import remember_source, repair_from_source
@@ -230,10 +231,20 @@ def _fill(
         hashes = take(Path(source.place), folder, tell, reserve, begin)
     elif source.kind == "folder" or repository is None:
         _copy_folder(Path(source.place), folder, tell, warn, store)
+    elif source.tag and source.quantised:
+        with store.new_folder() as scratch:
+            found = open_hub_gguf(repository, source.tag, scratch)
+            files = lay_out(found.model, folder)
+        download = ScatteredDownload(repository, found.files, files)
+        store.require_room(download.lacking_bytes)
+        begin()
+        hashes = download.run(tell)
+        for name in files:
+            _link(download.folder / name, folder / name)
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, tell, begin)
-            hashes = take(fetched.path, folder, tell, fetched.reserve, fetched.fetch)
+            hashes = convert_gguf(fetched.path, folder, tell, fetched.reserve, fetched.fetch)
     else:
         for path in repository.fetch_small():
             _link(path, folder / path.name)
@@ -248,8 +259,8 @@ def _fill(
 
 @dataclass(slots=True)
 class _HubFile:
-    """A GGUF being pulled from the hub. Headers come first, so a refusal costs no download; weights are fetched on demand. If the
-    disk cannot hold both copies, the downloaded files are removed as the model is written."""
+    """A GGUF of the hub that is converted. Headers come first, so a refusal costs no download; weights are fetched on demand. If
+    the disk cannot hold both copies, the downloaded files are removed as the model is written."""
 
     found: HubGguf
     repository: HubRepository

@@ -6,12 +6,10 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models.checkpoint import write_safetensors
 from meshd.models.digest import verify_shard
 from meshd.models.hub_tensors import choose_gguf, gguf_models
 from meshd.models.manifest import MANIFEST_FILE
@@ -137,37 +135,33 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
 def test_a_disk_that_holds_a_model_once_is_enough(
     hub: Hub, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The fetched file goes while the model is written. What is left of it after a break is gone on from."""
+    """Each byte goes straight to its place, also after a break."""
     source = hub.folder / "some-Q8_0.gguf"
     size, wanted = source.stat().st_size, digest_of(source, tmp_path / "other")
+    most = 0
 
     def on_the_disk() -> int:
         files = [file.stat() for file in store.root.rglob("*") if file.is_file()]
         return 512 * sum({file.st_ino: file.st_blocks for file in files}.values())  # some have two names
 
     def require_room(_store: ModelStore, needed: int) -> None:
-        if on_the_disk() + needed > 1.5 * size:
+        if on_the_disk() + needed > 1.3 * size:
             raise StoreFull("the disk is full")
 
-    def write(*words: Any) -> dict[str, str]:
-        if len(written) == 4:
-            raise LocalError("a break")
-        written.append(on_the_disk())
-        return write_safetensors(*words)
+    def watch(stage: str, done: int, _total: int) -> None:
+        nonlocal most
+        most = max(most, on_the_disk())
+        if stage == "download" and size // 2 < done < size and len(hub.fetched(source.name)) == 2:
+            raise KeyboardInterrupt
 
-    written: list[int] = []
     monkeypatch.setattr("meshd.models.hub_tensors._HEADER_BYTES", (1 << 15,))
     monkeypatch.setattr(ModelStore, "require_room", require_room)
-    monkeypatch.setattr("meshd.models.gguf.keep.write_safetensors", write)
-    with pytest.raises(LocalError, match="a break"):
-        pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
-    assert max(written) < 1.5 * size
-    monkeypatch.setattr("meshd.models.gguf.keep.write_safetensors", write_safetensors)
-    assert pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True).spec.digest == wanted
-    begins = [
-        int(str(asked).removeprefix("bytes=").partition("-")[0]) for asked in hub.fetched(source.name)[2:] if asked
-    ]
-    assert max(begins) > size // 4
+    with pytest.raises(KeyboardInterrupt):
+        pull("org/name:Q8_0", store, watch, endpoint=hub.endpoint, quantised=True)
+    model = pull("org/name:Q8_0", store, watch, endpoint=hub.endpoint, quantised=True)
+    assert (model.spec.digest, bool(verify_shard(model.path, model.spec.whole))) == (wanted, True)
+    assert most < 1.3 * size
+    assert int(str(hub.fetched(source.name)[-1]).removeprefix("bytes=").partition("-")[0]) > size // 2
 
 
 def test_the_files_of_a_repository_are_named_as_people_name_them() -> None:

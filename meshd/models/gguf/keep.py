@@ -12,9 +12,9 @@ Needs the ``gguf`` package: only pulls import it. Errors: ModelRefused naming th
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from itertools import accumulate
 from math import prod
 from pathlib import Path
 from typing import Any, Final
@@ -39,35 +39,37 @@ def keep_gguf(
     source: Path,
     target: Path,
     progress: Progress | None = None,
-    reserve: Callable[[int, int], bool] = lambda _total, _largest: False,
+    reserve: Callable[[int, int], object] = lambda _total, _largest: None,
     begin: Callable[[], None] = lambda: None,
 ) -> dict[str, str]:
     """Copy ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
 
-    ``reserve`` is called first with the total size and the largest file's. If it returns True, ``source`` is truncated as it is
-    copied, so the disk never holds two full copies. ``begin`` is called after config and tokenizer, before the weights.
+    ``reserve`` is called with the total size and the largest file's, and then ``begin``, before any weight is read.
     """
-    model = open_gguf(source)
+    files = lay_out(open_gguf(source), target)
+    sizes = [sum(tensor.size_bytes for tensor in tensors) for tensors in files.values()]
+    reserve(sum(sizes), max(sizes))
+    begin()
+    hashes: dict[str, str] = {}
+    for (file, tensors), done in zip(files.items(), accumulate(sizes), strict=True):
+        hashes |= write_safetensors(target / file, [TensorPlan(*stored_form(each), each.pieces) for each in tensors])
+        if progress is not None:
+            progress("copy", done, sum(sizes))
+    return hashes
+
+
+def lay_out(model: Gguf, target: Path) -> dict[str, list[GgufTensor]]:
+    """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order."""
     layers = layer_count(model.metadata)
     placed = dict(stored_tensors(model))
     config = _config(model, layers, placed)
     files = dissect(placed, layers, config["tie_word_embeddings"]).files()
-    sizes = {file: sum(placed[name].size_bytes for name in names) for file, names in files.items()}
-    consume = reserve(sum(sizes.values()), max(sizes.values()))
     write_small_files(target, config, kept_tokenizer(model), model.metadata)
-    begin()
-    total, done = sum(sizes.values()), 0
-    hashes: dict[str, str] = {}
-    for file in sorted(files, key=lambda file: max(_place(placed[name]) for name in files[file]), reverse=True):
-        names = sorted(files[file], key=lambda name: _place(placed[name]))
-        hashes |= write_safetensors(target / file, [_plan(name, placed[name]) for name in names])
-        done += sizes[file]
-        if progress is not None:
-            progress("copy", done, total)
-        if consume:
-            _cut_off(placed, hashes)
     write_index(target, {name: file for file, names in files.items() for name in names})
-    return hashes
+    return {
+        file: sorted((placed[name] for name in names), key=lambda tensor: (tensor.file, tensor.start))
+        for file, names in files.items()
+    }
 
 
 def kept_tokenizer(model: Gguf) -> tuple[Json | None, Json] | None:
@@ -76,20 +78,6 @@ def kept_tokenizer(model: Gguf) -> tuple[Json | None, Json] | None:
         return tokenizer_files(model.metadata, as_library=True)
     except ModelRefused:
         return None, library_config(model.metadata, model.types)
-
-
-def _place(tensor: GgufTensor) -> tuple[Path, int]:
-    return tensor.file, tensor.start
-
-
-def _cut_off(placed: Mapping[str, GgufTensor], copied: Container[str]) -> None:
-    """Shorten the files of ``placed`` to the tensors that are not copied yet."""
-    ends = dict.fromkeys((tensor.file for tensor in placed.values()), 0)
-    for name, tensor in placed.items():
-        if name not in copied:
-            ends[tensor.file] = max(ends[tensor.file], tensor.end)
-    for file, end in ends.items():
-        os.truncate(file, end)
 
 
 def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
@@ -165,6 +153,7 @@ def is_shared(tensor: GgufTensor) -> bool:
     return other and len(tensor.shape) == 1 and tensor.size_bytes <= _SHARED_CAP_BYTES
 
 
-def _plan(name: str, tensor: GgufTensor) -> TensorPlan:
+def stored_form(tensor: GgufTensor) -> tuple[str, str, tuple[int, ...], int]:
+    """Name, dtype, shape and size in a safetensors header."""
     rows = tensor.shape[:-1]
-    return TensorPlan(name, "U8", (*rows, tensor.size_bytes // prod(rows)), tensor.size_bytes, tensor.pieces)
+    return tensor.name, "U8", (*rows, tensor.size_bytes // prod(rows)), tensor.size_bytes
