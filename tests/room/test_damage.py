@@ -13,7 +13,7 @@ from meshd.models.store import ModelStore
 from tests.models.checkpoints import flip
 from tests.models.test_verify import flip_in
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import PATIENCE_S, meshd, until
+from tests.rooms import PATIENCE_S, meshd, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -51,7 +51,7 @@ def test_damage_is_repaired_from_a_neighbour_or_refused_by_name(tmp_path):
         flip_in(model, SECOND)
         room.start("n1")
         with room.client("n1") as client:
-            until(lambda: SECOND in str(client.get("/status")["reason"]), "n1 refuses its layers")
+            until(lambda: SECOND in str(tried(lambda: client.get("/status")["reason"])), "n1 refuses its layers")
             room.start("n2")
             room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
             assert client.post("/chain", question)["tokens"] == tokens

@@ -24,7 +24,7 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import gpus, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
-from meshd.inference.llama_engine.slices import Slice
+from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.weights import ModelWeights, can_fill
 from meshd.models.files import disk_errors
 
@@ -82,7 +82,7 @@ class Model:
 
     def __init__(
         self,
-        piece: Slice,
+        piece: GgufSlice,
         *,
         repacked: bool = False,
         gpu: str = "",
@@ -109,7 +109,9 @@ class Model:
         self._held.close()
 
 
-def _load_in_place(piece: Slice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
+def _load_in_place(
+    piece: GgufSlice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]
+) -> int:
     options.no_alloc, options.load_mode = True, _UNMAPPED
     weights = held.enter_context(contextlib.closing(ModelWeights(piece)))
     with piece.outline() as path:
@@ -120,7 +122,7 @@ def _load_in_place(piece: Slice, options: Any, held: contextlib.ExitStack, progr
     return handle
 
 
-def _load_a_copy(piece: Slice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
+def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
     def report(part: float, _data: int) -> bool:
         progress(0.5 + part / 2)
         return True

@@ -81,7 +81,7 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
+class GgufSlice:
     """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``."""
 
     folder: Path
@@ -111,7 +111,7 @@ class Slice:
             yield path
 
 
-def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) -> Slice:
+def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) -> GgufSlice:
     """The slice for ``layers``. ``widen`` makes all its matrices float32, up to eight times the size."""
     with disk_errors(folder):
         model = open_folder(folder)
@@ -123,7 +123,7 @@ def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) ->
         ends = _head(held) if layers.end == layer_count(facts.values) else _stand_in_head(facts)
         parts = [*ends, *_blocks(facts, folder, held, layout), *_shared(facts, layout)]
     metadata = _metadata(facts, layout, parts)
-    return Slice(folder, metadata, parts if widen is None else [_widened(part, widen) for part in parts])
+    return GgufSlice(folder, metadata, parts if widen is None else [_widened(part, widen) for part in parts])
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:

@@ -29,7 +29,7 @@ from meshd import device
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.devices import shared_library
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
-from meshd.inference.llama_engine.slices import Part, Slice
+from meshd.inference.llama_engine.slices import Part, GgufSlice
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
@@ -74,7 +74,7 @@ def loading_warnings() -> list[str]:
 class ModelWeights:
     """The memory behind a model's tensors. Close it after the model."""
 
-    def __init__(self, piece: Slice) -> None:
+    def __init__(self, piece: GgufSlice) -> None:
         self._slice = piece
         self._parts = {part.name: part for part in piece.parts}
         self._files: dict[Path, mmap.mmap] = {}
