@@ -4,6 +4,9 @@ The probe is the one that neighbours send, and runs between "loaded" and "ready"
 weights therefore takes no traffic. If neither this node nor a neighbour has a qspec, the engine is used unproven and that is
 logged. Neighbours judge it when they can.
 
+A stored model's weights are hashed before every load. So a deterministic engine that has passed once is not probed again at the
+next start (`inference/passed_checks.py`); its neighbours still probe it.
+
 Errors: EngineFailed with the cause. The engine is then closed.
 """
 
@@ -21,6 +24,7 @@ from meshd.admission.prober import ExpectationSource, judged, request_for
 from meshd.admission.qspec import sitting_s
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import Engine
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
 from meshd.vocabulary import LayerRange, NodeId
 
@@ -29,7 +33,8 @@ ANSWER_S: Final = 60.0  # added to the engine's measured compute time
 
 
 class ProvingLoader:
-    """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped."""
+    """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
+    ``passed`` remembers probes; give it only where the weights are hashed."""
 
     def __init__(
         self,
@@ -40,7 +45,9 @@ class ProvingLoader:
         enabled: bool,
         rng: Random,
         log: Callable[[str], None],
+        passed: PassedChecks | None = None,
     ) -> None:
+        self._passed = passed
         self._load = load
         self._node_id = node_id
         self._expectations = expectations
@@ -64,6 +71,10 @@ class ProvingLoader:
 
     async def _prove(self, engine: Engine) -> None:
         info = engine.info
+        passed = self._passed if info.deterministic else None
+        check = "probe", info.spec.digest, str(info.layers), info.dtype, info.arith, info.version, info.build
+        if passed is not None and await trio.to_thread.run_sync(passed.has, *check):
+            return
         try:
             with trio.fail_after(EXPECTATION_S):
                 expected = await self._expectations(info.spec.digest)
@@ -84,3 +95,5 @@ class ProvingLoader:
         judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype)
         if not judgement.passed:
             raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}")
+        if passed is not None:
+            await trio.to_thread.run_sync(passed.add, *check)

@@ -24,6 +24,7 @@ from meshd.directory import Roster
 from meshd.errors import MeshdError, ModelNotFound, ModelRefused
 from meshd.eventlog import Event, EventLog
 from meshd.inference.engines import engine_of
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
 from meshd.links.interface import Links, Message, Stream
@@ -160,7 +161,7 @@ class AdmissionService:
         enabled: bool,
     ) -> None:
         node_id = roster.self_id
-        self._node_id, self._enabled, self._log = node_id, enabled, log
+        self._node_id, self._enabled, self._log, self._served = node_id, enabled, log, served
         self._rng = random.SystemRandom()  # the choice of prompts must be unpredictable
         self._expectations = Expectations(
             store, served, fetcher.qspec, lambda text: log.emit("qspec", level="warning", text=text)
@@ -215,6 +216,7 @@ class AdmissionService:
 
     def proving(self, load: Loader) -> ProvingLoader:
         """Wrap ``load`` so that each engine must pass the self-check."""
+        folder = self._served.local.folder if self._served.local else None
         return ProvingLoader(
             load,
             self._node_id,
@@ -222,6 +224,7 @@ class AdmissionService:
             enabled=self._enabled,
             rng=self._rng,
             log=lambda text: self._log.emit("unproven", level="warning", text=text),
+            passed=PassedChecks(folder.parent) if folder else None,
         )
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:

@@ -98,7 +98,8 @@ class ScatteredDownload:
 
     def _download(self, remote: RemoteFile, tell: Progress, before_bytes: int, total_bytes: int) -> None:
         at = noted = self._noted(remote)
-        extents, unflushed = iter(self._extents[remote]), set()
+        extents = iter(self._extents[remote])
+        unflushed: set[Path] = set()
         extent = next(extents)
 
         def note() -> None:

@@ -8,6 +8,7 @@ Layout under the root (``<state-dir>/models``)::
     served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
     partial/<hash>/    what a broken pull has so far
     imported-<hash>    the digest that some local files gave (a cache)
+    checked/           start-up checks that engines have passed (a cache: `inference/passed_checks.py`)
     *.lock             held while the registry changes, or while a source is pulled
 
 Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by

@@ -10,11 +10,13 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.admission.probe_server import sit
 from meshd.admission.self_check import ProvingLoader
 from meshd.admission.service import Expectations
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import HashEngine, HashStage
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import LayerRange, NodeId
@@ -36,7 +38,9 @@ class Node:
         self._stage = stage
         model = LocalModel(SPEC, rehearsal=MODEL) if served else None
         expectations = Expectations(ModelStore.under(state), ServedModel(model), self.bring, self.log.append)
-        self._load = ProvingLoader(self.make, ME, expectations, enabled=enabled, rng=Random(1), log=self.log.append)
+        self._load = ProvingLoader(
+            self.make, ME, expectations, enabled=enabled, rng=Random(1), log=self.log.append, passed=PassedChecks(state)
+        )
 
     async def bring(self, digest: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -106,3 +110,22 @@ def test_with_admission_off_nothing_is_proven(tmp_path: Path) -> None:
     node = Node(tmp_path, FaultyStage("skip", 5), enabled=False)
     run(node.load)  # type: ignore[arg-type]  # the engine is of no interest
     assert node.told == [("loading", 1.0)]
+
+
+def test_a_probe_that_was_passed_is_left_out_for_a_week(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sittings = []
+
+    async def counted(*arguments):
+        sittings.append(arguments)
+        return await sit(*arguments)
+
+    async def scenario() -> None:
+        for _ in range(2):
+            await Node(tmp_path).load()
+        assert len(sittings) == 1
+        monkeypatch.setattr("meshd.inference.passed_checks.VALID_S", 0.0)
+        await Node(tmp_path).load()
+        assert len(sittings) == 2
+
+    monkeypatch.setattr("meshd.admission.self_check.sit", counted)
+    run(scenario)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker import messages
 from meshd.inference.worker.process import serve
 
@@ -30,7 +31,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         exact=config.deterministic,
         progress=lambda part: progress(0.9 * part),
     )
-    warnings = [*stage.measure(), *loading_warnings()]
+    warnings = [*stage.measure(PassedChecks(Path(config.folder).parent), config.digest), *loading_warnings()]
     return stage, messages.Loaded(
         dtype=stage.dtype,
         arith=stage.arith,

@@ -39,6 +39,7 @@ from meshd.inference.llama_engine.library import VERSION, describe, start, widen
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
@@ -494,19 +495,25 @@ class LlamaStage:
 
     # --- calibration --------------------------------------------------------------------------------------------------
 
-    def measure(self) -> list[str]:
-        """Start-up self-check: measures the speed and sets the decode batch size. Returns warnings."""
+    def measure(self, passed: PassedChecks | None = None, digest: str = "") -> list[str]:
+        """Start-up self-check: measures the speed and sets the decode batch size. Returns warnings. ``passed`` remembers the size
+        for the model with ``digest``."""
         rows = np.random.default_rng(1).standard_normal((PASS_ROWS + 3, self.hidden_size), dtype=np.float32)
         self._measure_speed(rows)
         if model := self._segments.first.gpu_model:
             self._measure_speed(rows)  # the first run compiled the kernels
             inexact = f"on a GPU ({model}) the last bits of a row depend on its batch: a recovery may change tokens"
             return [inexact, *self._fallbacks()]
-        if self.deterministic:
+        trial = "batch", digest, str(self.layers), self.arith, self.build
+        if known := next((size for size in _ANSWER_ROWS if passed and passed.has(*trial, size)), None):
+            self._answer_rows = known
+        elif self.deterministic:
             self._limit_batch(rows, logits=False)
             # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
             if self.layers.end == self.num_layers and not self.pairs:
                 self._limit_batch(rows, logits=True)
+            if passed is not None:
+                passed.add(*trial, self._answer_rows)
         warnings = self._fallbacks() + unused_features(describe(), device.processor_features())
         if (over := self._state_bytes - self._kv_bytes * 3 // 4) >= MB:
             warnings.append(f"the states of recurrent layers take {over // MB} MB beyond this node's --capacity-mb")

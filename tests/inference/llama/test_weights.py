@@ -16,6 +16,7 @@ from meshd.errors import StoreFull
 from meshd.inference.llama_engine import library, weights
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.record_qspec import record
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
@@ -102,3 +103,17 @@ def test_a_qspec_is_recorded_in_memory_or_else_on_a_disk_that_has_the_room(folde
         with pytest.raises(StoreFull):
             record(folder, tmp_path / "refused")
     assert record(folder, tmp_path / "spilled").read_bytes() == wanted
+
+
+def test_the_batch_size_of_a_known_model_is_not_tried_again(folder, tmp_path, monkeypatch):
+    def limit(stage, _rows, **_):
+        tried.append(stage)
+        stage._answer_rows = 1
+
+    tried = []
+    monkeypatch.setattr(LlamaStage, "_limit_batch", limit)
+    for digest, trials in (("a", 1), ("a", 1), ("b", 2)):
+        stage = LlamaStage(folder, WHOLE, threads=1, kv_bytes=32 * MB)
+        assert "one row at a time" in str(stage.measure(PassedChecks(tmp_path), digest))
+        assert len(set(tried)) == trials
+        stage.close()

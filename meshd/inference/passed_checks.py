@@ -1,0 +1,56 @@
+"""Remembers the start-up checks that an engine has passed on this device, so that the next start can leave them out.
+
+A check is named by all that its result depends on: the model's digest, the layers, the arithmetic, this device and meshd's own
+code. Passing it leaves an empty file of that name's hash in the store. It has no content that a failing disk could change, and a
+file that is lost only costs the time of the check. After a week it runs again, because hardware ages too. Blocking.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import platform
+import time
+from pathlib import Path
+from typing import Final
+
+VALID_S: Final = 7 * 24 * 3600.0
+
+
+class PassedChecks:
+    """The checks that were passed with the models of the store at ``root``. A check is any values with a stable ``repr``."""
+
+    def __init__(self, root: Path) -> None:
+        self._folder = root / "checked"
+
+    def has(self, *check: object) -> bool:
+        """Whether ``check`` was passed lately."""
+        return _is_valid(self._path(check))
+
+    def add(self, *check: object) -> None:
+        """Remember ``check``, and forget those that have expired."""
+        with contextlib.suppress(OSError):
+            self._folder.mkdir(exist_ok=True)
+            self._path(check).touch()
+            for path in self._folder.iterdir():
+                if not _is_valid(path):
+                    path.unlink()
+
+    def _path(self, check: tuple[object, ...]) -> Path:
+        return self._folder / hashlib.sha256(ascii((platform.node(), _code(), check)).encode()).hexdigest()[:32]
+
+
+def _is_valid(path: Path) -> bool:
+    try:
+        return abs(time.time() - path.stat().st_mtime) < VALID_S
+    except OSError:
+        return False
+
+
+@functools.cache
+def _code() -> str:
+    """Changes with every change to the engines, also within one version."""
+    package = Path(__file__).parent
+    files = sorted([*package.rglob("*.py"), *(package.parent / "models").rglob("*.py")])
+    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()
