@@ -45,7 +45,6 @@ def run() -> None:
         until = time.monotonic() + float(os.environ.get("MODELS_SECONDS", "240"))
         with ThreadPoolExecutor() as pool:
             steady = pool.submit(_ask, room, "n1", SIZES[:1], until)
-            time.sleep(65)  # the first loads may be undone now
             record.row(case="in turn", **_ask(room, "n2", SIZES[:0:-1], until))
             record.row(case="steady", **steady.result())
         loads = [event for node in room.nodes.values() for event in node.events() if event["ev"] == "load"]

@@ -13,7 +13,7 @@ from typing import Final
 from meshd.vocabulary import MAX_USED, Demand, Residence
 
 BUSY_S: Final = 3.0  # a model stays busy between close requests, so they change no advert
-BRIEF_S: Final = 0.2  # so long while another model waits
+BRIEF_S: Final = 0.2  # so long while another model waits, beyond its clients' usual pause
 RECENT_S: Final = 60.0
 OVERDUE_S: Final = 2.0  # a short answer of another model ends before its memory is asked for
 SWITCH_S: Final = 3.0  # what a change of model costs beside the load, at most
@@ -33,6 +33,7 @@ class ModelUsage:
         self._newest = Residence()  # the last use in the room
         self._idle_since = now
         self._busy_until = self._numbered_at = -math.inf
+        self._pause_s = 0.0  # between its last two requests, if it stayed busy in between
         self.asked = False  # somebody told the room to serve it, and it is not covered yet
         self.dormant = False  # it is only listed, and nobody has used it since
 
@@ -49,6 +50,12 @@ class ModelUsage:
         """The model is only listed: it stays unloaded until its first request."""
         self.asked, self.dormant = False, True
 
+    def began(self, now: float) -> None:
+        """A request has come."""
+        if not self.running:
+            self._pause_s = now - self.ended_at if now < self._busy_until else 0.0
+        self.running += 1
+
     def ended(self, keep_s: float | None, now: float) -> None:
         """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
         self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S
@@ -62,7 +69,7 @@ class ModelUsage:
     def update(self, others: Iterable[Residence], clock: int, default_s: float, now: float, *, rival: bool) -> None:
         """``others``: this model at the peers. ``clock``: the highest ``used`` of any model. ``rival``: another one waits."""
         if rival:
-            self._busy_until = min(self._busy_until, self.ended_at + BRIEF_S)
+            self._busy_until = min(self._busy_until, self.ended_at + 1.25 * self._pause_s + BRIEF_S)
         active = self._active(now)
         begins, ends = (
             active is Demand.BUSY and self.demand is not active,

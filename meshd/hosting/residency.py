@@ -104,7 +104,7 @@ class ResidencyService:
     async def using(self, host: ModelHost, keep_s: float | None, deadline_s: float | None) -> AsyncIterator[None]:
         """See `ApiModel.using`."""
         with host.working():
-            host.usage.running += 1
+            host.usage.began(trio.current_time())
             try:
                 if self._needed.is_set() and self._awaited(host):
                     await self._wait(host, math.inf if deadline_s is None else deadline_s)

@@ -7,7 +7,7 @@ from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer
 from tests.sim.whole.models import SIZES, flag, story
 
-A, B, _ = SIZES
+A, B, C = SIZES
 ROOMS = pytest.mark.parametrize(("capacities", "load_s"), [([160], 0.0), ([160], 8.0), ([75, 60, 40], 4.0)])
 
 
@@ -56,6 +56,25 @@ def test_two_clients_take_turns_and_loading_takes_half_of_the_time_at_most(capac
         assert all(len(each) > 1 and max(each) < 3 * (load_s + 3.0) for each in waits.values())
 
     story(play)()
+
+
+@story
+async def test_a_model_in_steady_use_stays_while_two_others_alternate(script):
+    n1 = script.add(300)
+    await script.until(lambda: script.room.replicas(A) and script.room.replicas(B))
+    waits = []
+
+    async def steady():
+        while True:
+            waits.append(await script.answered(n1, A))
+            await trio.sleep(0.7)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(steady)
+        await trio.sleep(2.0)
+        assert max([await script.answered(n1, layers) for layers in (C, B) * 3]) <= 1.0 + 3.0
+        nursery.cancel_scope.cancel()
+    assert max(waits) < 0.5
 
 
 @story
