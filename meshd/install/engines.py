@@ -150,10 +150,11 @@ def _marking_unfinished(way: _Way) -> Added:
     mark = location.unfinished_mark(kind.packages[0])
     if cut_short := mark.exists():
         for package in mark.parents[1].glob("*.dist-info"):
-            if not (package / "RECORD").exists():  # pip writes that last, yet takes a package for installed without it
+            # pip writes RECORD last, yet takes a package for installed without it.
+            if not (package / "RECORD").exists() and package.stat().st_mtime >= mark.stat().st_mtime:
                 shutil.rmtree(package)
     forget_installed()
-    if not kind.installed:
+    if not (kind.installed or cut_short):
         mark.touch()
     try:
         added = way.attempt()
@@ -181,6 +182,8 @@ def _compiled_llama() -> Added:
 
 def _ready_llama(sources: LlamaSources) -> Added:
     """Try the archives that are better than what is here: those for a GPU, then the inviting node's library, then the rest."""
+    if named := os.environ.get("LLAMA_CPP_LIB_PATH"):
+        return Added("gguf", f"from {named}" if llama.install_for(Path(named)) else "")
     gpus, wanted, reasons = _working_gpus(), sources.candidates(), []
     if gpus is not None and sources.archive:
         here = llama.unpacked()
@@ -243,7 +246,7 @@ class _Supply:
             return self._downloads.fetch(f"{address}={sha256}", sha256, proxy=False)
 
         offered, machine = offer.read_untrusted(fetch(sha256).read_bytes()), archives.this_platform()
-        if misfit := offered.misfit(machine.system, machine.arch, offer.processor_features()):
+        if misfit := offered.misfit(machine, offer.processor_features()):
             raise InstallFailed(misfit)
         if offered.version != llama.VERSION:
             raise InstallFailed(f"its bindings are {offered.version}, and this meshd needs {llama.VERSION}")

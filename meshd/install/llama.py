@@ -80,14 +80,21 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
         if not _try_with_openmp(folder, openmp) and archive.gpu:
             raise InstallFailed("it finds no GPU")
         if not has_bindings() or location.compiled_folder():
-            if bindings is None:
-                note("fetching llama.cpp's Python bindings, which come with its source (76 MB)")
-            _install_wheel(bindings or bindings_wheel(place), "llama.cpp's Python bindings")
+            _install_bindings(bindings)
         try_library(folder, bindings=True)
         (folder / ORIGIN).write_text(json.dumps(archive.origin()), encoding="utf-8")
         if location.unpacked_folder().exists():
             location.unpacked_folder().rename(place / "former")  # a running engine keeps its files
         folder.rename(location.unpacked_folder())
+
+
+def install_for(folder: Path) -> bool:
+    """Install the bindings for a library that the owner keeps in ``folder``. Return False if they were there."""
+    try_library(folder, bindings=False)
+    if missing := not has_bindings():
+        _install_bindings(None)
+    try_library(folder, bindings=True)
+    return missing
 
 
 def install_compiled(built: Path, *, openmp: Path | None = None) -> None:
@@ -125,6 +132,13 @@ def tidy() -> None:
 def _pip(failure: str, words: Sequence[str], env: Mapping[str, str] | None = None) -> None:
     bootstrap.ensure_pip(_PYTHON)
     bootstrap.pip(_PYTHON, failure, words, env=env)
+
+
+def _install_bindings(given: Path | None) -> None:
+    if given is None:
+        note("fetching llama.cpp's Python bindings, which come with its source (76 MB)")
+    with scratch() as place:
+        _install_wheel(given or bindings_wheel(place), "llama.cpp's Python bindings")
 
 
 def _install_wheel(path: Path, what: str) -> None:

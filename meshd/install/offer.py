@@ -18,7 +18,7 @@ import msgspec
 
 from meshd.inference.llama_engine import location
 from meshd.install import llama
-from meshd.install.archives import OPENMP, this_platform
+from meshd.install.archives import OPENMP, Platform, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
@@ -41,12 +41,15 @@ class LlamaOffer(msgspec.Struct, frozen=True):
     features: tuple[str, ...] = ()
     archive: tuple[Sha256, ...] = ()
     archive_name: str = ""
+    gpu: str = ""
     openmp: Sha256 | None = None
 
-    def misfit(self, system: str, arch: str, features: Set[str]) -> str:
-        """Return why the library does not run on a machine, or ""."""
-        if (system, arch) != (self.system, self.arch):
+    def misfit(self, machine: Platform, features: Set[str]) -> str:
+        """Return why the library is not for a machine, or ""."""
+        if (machine.system, machine.arch) != (self.system, self.arch):
             return f"it is for {self.system} on {self.arch}"
+        if self.gpu == "cuda" and self.gpu not in machine.drivers:  # it would run, but is 40 times as large
+            return "it is for NVIDIA's GPUs"
         lacking = sorted(set(self.features) - features)
         return f"it was compiled for a processor with {', '.join(lacking[:3])}" if lacking else ""
 
@@ -88,6 +91,7 @@ def own_offer() -> dict[str, bytes | Path]:
         features=tuple(sorted(features)) if compiled else (),
         archive=tuple(archive),
         archive_name=unpacked.name if unpacked else "",
+        gpu=unpacked.gpu if unpacked else "",
         openmp=_hash(openmp) if openmp else None,
     )
     return {**{_hash(data): data for data in (msgspec.json.encode(offer), wheel, openmp) if data}, **archive}

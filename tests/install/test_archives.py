@@ -217,6 +217,14 @@ def test_an_owners_archive_replaces_the_pinned_one_and_gets_openmp(device):
     assert (location.library_folder() / OPENMP).read_bytes() == b"borrowed"
 
 
+def test_a_library_that_the_owner_names_gets_only_its_bindings(device, monkeypatch):
+    (device.folder / "libllama.so").write_text("works")
+    monkeypatch.setenv("LLAMA_CPP_LIB_PATH", str(device.folder))
+    monkeypatch.setattr(llama, "has_bindings", lambda: False)
+    monkeypatch.setattr(llama, "_install_bindings", (installed := []).append)
+    assert (install_engine(None, LlamaSources(CLOSED)).how, installed) == (f"from {device.folder}", [None])
+
+
 def test_options_for_cmake_ask_for_a_build(device, monkeypatch):
     monkeypatch.setenv("CMAKE_ARGS", "-DGGML_HIP=ON")
     assert install_engine("gguf", device.publish(b"finds a GPU", b"works")).how == "otherwise"
@@ -251,9 +259,13 @@ def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
     features = offer.processor_features(tmp_path / "cpuinfo")
     offered = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, tuple(features))
     assert features == {"sse4_2", "avx2", "avx512f"}
-    assert offered.misfit("Linux", "x86_64", features | {"amx_tile"}) == ""
-    assert "avx512f" in offered.misfit("Linux", "x86_64", features - {"avx512f"})
-    assert "x86_64" in offered.misfit("Linux", "aarch64", features)
+    machine = Platform("Linux", "x86_64")
+    assert offered.misfit(machine, features | {"amx_tile"}) == ""
+    assert "avx512f" in offered.misfit(machine, features - {"avx512f"})
+    assert "x86_64" in offered.misfit(Platform("Linux", "aarch64"), features)
+    assert "NVIDIA" in offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, gpu="cuda").misfit(
+        machine, features
+    )
 
 
 @given(st.binary() | st.text().map(lambda text: f'{{"system":"","arch":"","version":"","wheel":"{text}"}}'.encode()))

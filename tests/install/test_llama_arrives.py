@@ -18,6 +18,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.cli import background  # after the check for the extra
 from meshd.cli.local_room import free_ports
+from meshd.inference.llama_engine import location
+from meshd.install import offer
 from meshd.install.bootstrap import OFFER_VARIABLE, sites
 from tests.conftest import ROOT
 from tests.install.mirror import CLOSED, mirror, real_archive
@@ -119,4 +121,20 @@ def test_an_invited_device_takes_all_of_llama_cpp_by_the_hash_in_its_line(first,
     for other in ("0" * 64, "../../../pyvenv.cfg"):
         assert httpx.get(address + other, trust_env=False).status_code == 404
     assert "by the inviting node" in device.must("install", "gguf", **{OFFER_VARIABLE: address + sha256})
+    assert "was here already" in device.must("install")
+
+
+def test_a_compiled_library_passes_by_an_offer_and_only_with_its_hashes(tmp_path):
+    if location.compiled_folder() is None:
+        pytest.skip("the llama.cpp of the tests was not compiled")
+    files, device = offer.own_offer(), Device(tmp_path / "env", bindings=False)
+    listing, wheel, *_ = files
+    for sha256, content in files.items():
+        (tmp_path / f"sha256={sha256}").write_bytes(b"other code" if sha256 == wheel else content)
+    with mirror(tmp_path) as url:
+        offered = {OFFER_VARIABLE: f"{url}/sha256={listing}"}
+        refused = device.meshd("install", "gguf", **offered)
+        assert (refused.returncode, "its SHA-256 is" in refused.stderr) == (1, True)
+        (tmp_path / f"sha256={wheel}").write_bytes(files[wheel])
+        assert "as the inviting node compiled it" in device.must("install", "gguf", **offered)
     assert "was here already" in device.must("install")

@@ -24,7 +24,11 @@ from meshd.install.shell import must, read, run
 COMPLETE = "complete.json"
 MANIFEST = "manifest.json"  # the size of every installed file
 ENGINE_NAMES = {"engine": "torch", "gguf": "llama.cpp"}  # by pip's extra
-_MODULES = {"engine": "torch, transformers", "gguf": "llama_cpp"}
+_TRIALS = {
+    "engine": "import torch, transformers",
+    # An older meshd has no module of its own for that.
+    "gguf": "try: import meshd.inference.llama_engine.bindings\nexcept ModuleNotFoundError: import llama_cpp",
+}
 
 
 def current() -> str:
@@ -157,11 +161,13 @@ def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
     extra = request["extra"]
     try:
         _add_packages(place, carried, request, [f"{request['wheel']}[{extra}]", *request.get("beside", ())])
-        tried = f"import {_MODULES[extra]}"
         if request.get("archive"):
             library.copy_into(bootstrap.sites(place)[0], request["archive"])
-            tried = "import meshd.inference.llama_engine.bindings"
-        must([place / "bin/python", "-P", "-c", tried], f"{ENGINE_NAMES[extra]} does not run here", timeout_s=900)
+        must(
+            [place / "bin/python", "-P", "-c", _TRIALS[extra]],
+            f"{ENGINE_NAMES[extra]} does not run here",
+            timeout_s=900,
+        )
     except InstallFailed as failed:
         return str(failed)
     return ""
