@@ -57,6 +57,7 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
+from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import find_model, nearest_model
 from meshd.vocabulary import is_model_name
 
@@ -434,9 +435,9 @@ class App:
         cards = {hive.digest: ModelCard(hive, self._created) for hive in self._hives() if hive.whole or hive.idle}
         for local in self._node.models():
             if (spec := announced(local)) and (card := cards.get(spec.digest)):
-                facts, thinks = local.facts(), (text := local.text()) is not None and text.template.thinks
+                facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
                 expires = time.time() + max(facts.expires_s, 0.0)
-                cards[spec.digest] = ModelCard(card.hive, card.created, spec, facts.quantisation, thinks, expires)
+                cards[spec.digest] = ModelCard(card.hive, card.created, spec, facts.quantisation, template, expires)
         return list(cards.values())
 
     async def _cards(self) -> list[ModelCard]:

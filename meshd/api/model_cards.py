@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from meshd.api.dialects.ollama import timestamp
 from meshd.api.views import Hive
 from meshd.dtypes import DTYPES, file_format
+from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import HUB_NAMES, quantisation_in
 from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import LayerRange, ModelSpec
@@ -28,7 +29,7 @@ class ModelCard:
     created: int
     spec: ModelSpec | None = None
     quantisation: str | None = None
-    thinks: bool = False
+    template: TemplateFacts = field(default_factory=TemplateFacts)
     expires: float = math.inf  # in Unix seconds
     known: KnownModel | None = None
 
@@ -82,12 +83,13 @@ class ModelCard:
                 "vocab_size": spec.vocab_size,
             }
         general = {"general.architecture": _FAMILY, "general.basename": self.hive.model}
+        abilities = {"tools": not self.template.fault, "thinking": self.template.thinks}
         return {
             **dict.fromkeys(("modelfile", "parameters", "template"), ""),
             "modified_at": timestamp(self.created),
             "details": self._details(),
             "model_info": general | {f"{_FAMILY}.{name}": size for name, size in sizes.items()},
-            "capabilities": ["completion", "tools", *(["thinking"] if self.thinks else [])],
+            "capabilities": ["completion", *(name for name, able in abilities.items() if able)],
         }
 
     def _details(self) -> dict[str, Any]:

@@ -104,7 +104,9 @@ def llama_vocabulary(path: Path) -> Iterator[Any]:
 
 
 def llama_ids(vocabulary: Any, text: str, *, marks: bool) -> list[int]:
-    """``marks``: control tokens are read as such."""
+    """``marks``: a chat. Control tokens are read as such, and llama-server takes out a begin token that the template wrote."""
+    if marks and library.llama_vocab_get_add_bos(vocabulary):
+        text = text.removeprefix(library.llama_vocab_get_text(vocabulary, library.llama_vocab_bos(vocabulary)).decode())
     data = text.encode()
     ids = (ctypes.c_int32 * (len(data) + 8))()
     count = library.llama_tokenize(vocabulary, data, len(data), ids, len(ids), True, marks)

@@ -144,7 +144,8 @@ class ChatTemplate:
 
     def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
         """Ways to fit a conversation, the closest to what was sent first."""
-        can, joint = self._abilities, "\n" if self._of_gguf else "\n\n"
+        can = self._abilities
+        joint = "\n" if self._of_gguf and not can.system else "\n\n"  # as llama-server joins them
         strict = Abilities(system=can.system, tools=can.tools, text_with_call=can.text_with_call)
         for each in (can, strict, replace(strict, tools=False)):
             yield functools.partial(fit, can=each, system_joint=joint)
