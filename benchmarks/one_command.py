@@ -1,0 +1,135 @@
+"""One `meshd run` in a room whose devices each hold less than the model; then a replica, a kill, and a power cut of all.
+
+Needs root. The devices are network namespaces with state folders of their own, joined by invites as the README does. They share
+this checkout's installation (`first_run` measures installing) and have no internet. ``ONE_COMMAND_MODELS`` names the GGUF files and
+checkpoint folders to run, separated by colons; each is given to one device only. The reference is the same command on a lone
+device that holds the whole model.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from benchmarks import Recorder
+from meshd import system
+from meshd.cli import background
+from meshd.cli.chaos import netlab
+from meshd.cli.chaos.netlab import NetLab
+from meshd.client import Client
+from meshd.identity.state_folder import holder_of
+from meshd.models.store import ModelStore
+from meshd.vocabulary import MB
+from tests.rooms import streamed, until
+
+QUESTION = "What is the capital of France?"
+SMALL, LARGE = 0.7, 2.0  # a device's capacity, in sizes of the model
+PATIENCE_S = 900.0
+
+
+class Device:
+    def __init__(self, lab: NetLab, host: int, place: Path, capacity_mb: int) -> None:
+        self.lab, self.host, self.name = lab, host, f"n{host + 1}"
+        self.state = place / self.name
+        self.state.mkdir()
+        (self.state / "meshd.toml").write_text(f'name = "{self.name}"\ncapacity_mb = {capacity_mb}\noffline = true\n')
+
+    def meshd(self, *words: str) -> str:
+        """Type a command, and return its standard output."""
+        command = self.lab.words(self.host, [sys.executable, "-m", "meshd", *words])
+        environment = {**os.environ, "MESHD_STATE_DIR": str(self.state)}
+        return subprocess.check_output(command, env=environment, stdin=subprocess.DEVNULL, text=True)
+
+    def invite(self, other: Device) -> None:
+        other.meshd("join", json.loads(self.meshd("invite", "--json"))["link"])
+
+    def boot(self) -> None:
+        with self.lab.inside(self.host):
+            background.start(self.state)
+
+    def kill(self) -> None:
+        if pid := holder_of(self.state):
+            for each in (int(pid), *system.descendants(int(pid))):
+                system.kill(each)
+            until(lambda: holder_of(self.state) is None, f"{self.name} has died")
+
+    @contextlib.contextmanager
+    def client(self) -> Iterator[Client]:
+        with self.lab.inside(self.host), background.find(self.state).client(PATIENCE_S) as client:
+            yield client
+
+    def stored_mb(self) -> int:
+        return sum(model.disk_bytes for model in ModelStore.under(self.state).models()) // MB
+
+
+def run() -> None:
+    models = os.environ.get("ONE_COMMAND_MODELS", "")
+    if lacking := netlab.lacking() or ("" if models else "ONE_COMMAND_MODELS is not set"):
+        print(f"one_command is skipped: {lacking}")
+        return
+    for model in map(Path, models.split(":")):
+        size_mb = sum(file.stat().st_size for file in [*model.glob("*.safetensors")] or [model]) // MB
+        with NetLab(5) as lab, tempfile.TemporaryDirectory() as place:
+            shares = (SMALL, SMALL, SMALL, LARGE, LARGE)
+            devices = [Device(lab, host, Path(place), int(share * size_mb)) for host, share in enumerate(shares)]
+            try:
+                measure(model.absolute(), size_mb, *devices)
+            finally:
+                for device in devices:
+                    device.kill()
+
+
+def first_answer_s(device: Device, model: Path) -> float:
+    began = time.monotonic()
+    answer = device.meshd("run", str(model), QUESTION, "--max-tokens", "16")
+    assert "Paris" in answer, answer
+    return time.monotonic() - began
+
+
+def measure(model: Path, size_mb: int, n1: Device, n2: Device, n3: Device, n4: Device, alone: Device) -> None:
+    recorder, about = Recorder("one_command"), {"model": model.name, "size_mb": size_mb}
+    alone_s = first_answer_s(alone, model)
+    alone.kill()
+
+    n1.meshd("run", "hash:1,layer_mb=1")  # stands in for the README's trial model
+    n1.invite(n2)
+    n1.invite(n3)
+    room_s = first_answer_s(n2, model)
+    fetched_mb = [n1.stored_mb(), n3.stored_mb()]
+    recorder.row(**about, lane="one run", room_s=room_s, to_alone=room_s / alone_s, fetched_mb=fetched_mb)
+
+    def listed(client: Client) -> dict:
+        return client.get("/mesh/models")["models"][-1]
+
+    began = time.monotonic()
+    n1.invite(n4)
+    with n1.client() as client:
+        until(lambda: listed(client)["replicas"] >= 2, "two replicas", PATIENCE_S)
+        replica_s, name = time.monotonic() - began, listed(client)["name"]
+        ask = {"model": name, "max_tokens": 48, "prompt": "Once upon a time"}
+        calm = streamed(client, **ask)
+        others = {device.name: device for device in (n2, n3, n4)}
+        struck = streamed(client, **ask, route=["n4"], strike=lambda names: others[names[0]].kill(), hops=(0,), after=4)
+    assert struck.final["recoveries"], "the kill came after the answer"
+    assert struck.tokens == calm.tokens
+    recorder.row(**about, lane="fourth device and a kill", replica_s=replica_s, same_tokens=len(calm.tokens))
+
+    for device in (n1, n2, n3):
+        device.kill()
+    began = time.monotonic()
+    for device in (n1, n2, n3):
+        device.boot()
+    with n3.client() as client:
+        assert streamed(client, **ask).tokens == calm.tokens
+    recorder.row(**about, lane="all killed and started", answer_s=time.monotonic() - began)
+
+
+if __name__ == "__main__":
+    run()
