@@ -25,7 +25,6 @@ from meshd.cli.chaos import netlab
 from meshd.cli.chaos.netlab import NetLab
 from meshd.client import Client
 from meshd.identity.state_folder import holder_of
-from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 from tests.rooms import streamed, until
 
@@ -65,8 +64,10 @@ class Device:
         with self.lab.inside(self.host), background.find(self.state).client(PATIENCE_S) as client:
             yield client
 
-    def stored_mb(self) -> int:
-        return sum(model.disk_bytes for model in ModelStore.under(self.state).models()) // MB
+    def stored_share(self) -> float:
+        """The share of the model's layers that its disk has."""
+        (model,) = json.loads(self.meshd("models", "--json"))
+        return round(model["layers_on_disk"] / model["num_layers"], 2)
 
 
 def run() -> None:
@@ -102,8 +103,8 @@ def measure(model: Path, size_mb: int, n1: Device, n2: Device, n3: Device, n4: D
     n1.invite(n2)
     n1.invite(n3)
     room_s = first_answer_s(n2, model)
-    fetched_mb = [n1.stored_mb(), n3.stored_mb()]
-    recorder.row(**about, lane="one run", room_s=room_s, to_alone=room_s / alone_s, fetched_mb=fetched_mb)
+    fetched = [n1.stored_share(), n3.stored_share()]
+    recorder.row(**about, lane="one run", room_s=room_s, to_alone=room_s / alone_s, fetched=fetched)
 
     def listed(client: Client) -> dict:
         return client.get("/mesh/models")["models"][-1]

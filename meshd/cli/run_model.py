@@ -45,7 +45,7 @@ from meshd.cli.common import (
 )
 from meshd.cli.install import add_engine
 from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
-from meshd.cli.loading import Document, present, room_models
+from meshd.cli.loading import Document, models_of, present, room_models
 from meshd.client import Client, NoEntry
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import LocalError, MeshdError, UsageError
@@ -270,8 +270,20 @@ class Launch:
     def _default(self) -> str:
         from meshd.hosting import kept_models
 
-        known = [*room_models(self._peers()), *self._settings.models, *kept_models.read(self._settings)]
-        known += returning(self._folder) if self._room is None else listed_in(self._room) or ()
+        peers = self._peers()
+        listed = returning(self._folder) if self._room is None else list(listed_in(self._room) or ())
+        served, own = (
+            room_models(peers),
+            [model["model"] for model in models_of(peers["self"])] if peers["self"] else [],
+        )
+        known = [
+            *(name for name in own if name not in listed),
+            *(name for name in listed if name in served),  # so the model is the same on every device
+            *served,
+            *self._settings.models,
+            *kept_models.read(self._settings),
+            *listed,
+        ]
         name = known[0] if known else _first(self.choices())
         _note(f"asking {name}")
         return name

@@ -12,7 +12,7 @@ Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -84,7 +84,7 @@ class Fetcher:
     async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
         """Fetch everything that ``layers`` need into the store. ``progress`` receives 0..1."""
         async with self._one_at_a_time:
-            found = await self._proven(digest, await self._offers(digest))
+            found = await self._proven(digest, await self._offers(digest, layers))
             shard, chosen = await self._begin(digest, found)
             wanted = await trio.to_thread.run_sync(shard.wanted, layers)
             await trio.to_thread.run_sync(shard.require_room, layers)
@@ -124,11 +124,24 @@ class Fetcher:
 
     # --- offers -------------------------------------------------------------------------------------------------------
 
-    async def _offers(self, digest: str) -> list[tuple[NodeId, ShareOffer]]:
-        """Return the nearest neighbours' offers. Raises ModelNotFound if there are none."""
+    async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
+        """Return the nearest neighbours' offers. Raises ModelNotFound if there are none.
+
+        Further ones are asked until somebody has each of ``layers``: the device that pulled a model may be far, or not serve it.
+        """
         self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
-        trusted = [m for m in holders(self._roster.directory, digest) if self.barred.get(m.node_id) != m.advert.epoch]
-        asked = trusted[: 2 * NEIGHBOURS]
+        found: list[tuple[NodeId, ShareOffer]] = []
+        for group in _to_ask(self._roster.directory, digest):
+            found += await self._ask([m for m in group if self.barred.get(m.node_id) != m.advert.epoch], digest)
+            if found and _cover(found, layers):
+                break
+        if not found:
+            raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
+        if layers is not None and not _cover(found[:NEIGHBOURS], layers):
+            found.sort(key=lambda each: -sum(_has(each[1], layer) for layer in range(layers.start, layers.end)))
+        return found
+
+    async def _ask(self, asked: list[Member], digest: str) -> list[tuple[NodeId, ShareOffer]]:
         answers: dict[NodeId, ShareOffer] = {}
 
         async def ask(node: NodeId) -> None:
@@ -152,8 +165,6 @@ class Fetcher:
         async with trio.open_nursery() as nursery:
             for member in asked:
                 nursery.start_soon(ask, member.node_id)
-        if not answers:
-            raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
         return [(m.node_id, answers[m.node_id]) for m in asked if m.node_id in answers]
 
     async def _proven(
@@ -300,6 +311,25 @@ def holders(directory: Directory, digest: str) -> list[Member]:
             m.node_id,
         ),
     )
+
+
+def _to_ask(directory: Directory, digest: str) -> Iterator[list[Member]]:
+    """Yield the peers in groups that are asked at once: the `holders`, then those that may have the files without serving them."""
+    serving = holders(directory, digest)
+    known = {member.node_id for member in serving}
+    alive = (member for member in directory.peers if member.state is NodeStatus.ALIVE and member.incompatible is None)
+    for members in (serving, [member for member in alive if member.node_id not in known]):
+        for at in range(0, len(members), 2 * NEIGHBOURS):
+            yield members[at : at + 2 * NEIGHBOURS]
+
+
+def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -> bool:
+    wanted = range(layers.start, layers.end) if layers else ()
+    return all(any(_has(offer, layer) for _, offer in offers) for layer in wanted)
+
+
+def _has(offer: ShareOffer, layer: int) -> bool:
+    return any(layer in part for part in offer.held)
 
 
 def _rehearsal(text: str, digest: str) -> LocalModel | None:

@@ -33,6 +33,15 @@ def answer(client, **body):
     return until(partial(tried, partial(client.post, "/chain", {"max_tokens": 9, **body})), f"an answer to {body}")
 
 
+def list_a_model_beside_a_released_node(room):
+    with room.client("n1") as new, room.client("n2") as old:
+        new.post("/admin/load", {"model": "hash:3,layer_mb=1", "room": True})
+        assert answer(old, model="hash:3", prompt=PROMPT)["tokens"] == reference(tuple(PROMPT.encode()), 9, 3)
+        (left_out,) = until(lambda: new.get("/mesh/models")["models"][0]["left_out"], "n2 is named")
+        assert (left_out["name"], "older" in left_out["reason"]) == ("n2", True)
+        assert [model["model"] for model in old.get("/status")["models"]] == ["hash:30", "hash:2"]
+
+
 def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(released):
     save(released / "key", KeyRing((MeshKey.generate(),)))
     upgraded = threading.Event()
@@ -61,6 +70,8 @@ def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(r
                     assert ended(room, name) == 0
                     room.start(name)
                     room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
+                    if name == "n1":
+                        list_a_model_beside_a_released_node(room)
             finally:
                 upgraded.set()
         assert [client.exception() for client in clients] == [None, None]

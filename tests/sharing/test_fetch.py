@@ -489,6 +489,25 @@ def test_a_model_of_the_same_name_is_not_replaced(original: StoredModel, tmp_pat
     run(scenario)
 
 
+@pytest.mark.parametrize("serves", [True, False])
+def test_the_device_that_pulled_a_model_is_found_behind_many_that_lack_its_layers(
+    original: StoredModel, tmp_path: Path, serves: bool
+) -> None:
+    source = having(original, "e", tmp_path)
+    source.digest = original.spec.digest if serves else "another"
+    entry = Room(source, state=tmp_path / "entry")
+    entries = [Neighbour(NodeId(digit * 32), entry.store, original.spec.digest) for digit in "0123456789"]
+    room = Room(*entries, source, state=tmp_path / "me")
+
+    async def scenario() -> None:
+        async with entry.running() as fetcher:
+            await fetcher.meet(original.spec.digest)
+        async with room.running() as fetcher:
+            assert (await fetcher.fetch(original.spec.digest, LayerRange(1, 3))).open().held() == (LayerRange(1, 3),)
+
+    run(scenario)
+
+
 def test_nobody_has_it(original: StoredModel, tmp_path: Path) -> None:
     empty = Neighbour(NodeId("a" * 32), ModelStore.under(tmp_path / "x"), original.spec.digest)
     room = Room(empty, state=tmp_path / "me")
