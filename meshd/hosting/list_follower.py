@@ -71,6 +71,8 @@ class ListFollower:
         self._doomed: dict[str, KnownModel] = {}
         self._adopted: set[str] = set()  # each digest once, so that an unloaded one stays away
         hosts.meaning = room.table.meaning
+        self._heard = trio.Event()
+        room.heard.subscribe(lambda: self._heard.set())  # noqa: PLW0108 - the event is replaced
         room.deleted.subscribe(self._on_deleted)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -78,7 +80,9 @@ class ListFollower:
         await self.look()
         task_status.started()
         while True:
-            await trio.sleep(LOOK_S)
+            with trio.move_on_after(LOOK_S):
+                await self._heard.wait()  # at once, or a model that the others unload would be reported as a gap
+            self._heard = trio.Event()
             await self.look()
 
     async def look(self) -> None:

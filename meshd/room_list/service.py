@@ -83,7 +83,8 @@ def wall_us() -> int:
 class ListService:
     """Owns ``table`` and ``own``. `publish` makes a change take effect at once; `run` catches up on the rest.
 
-    ``deleted`` is emitted for a model whose files the room gave up while this node was a part of it.
+    ``heard`` is emitted when a peer has changed the table, and ``deleted`` for a model whose files the room gave up while this
+    node was a part of it.
     """
 
     def __init__(self, roster: Roster, log: EventLog, links: Links, *, state: Path, epoch: int) -> None:
@@ -91,6 +92,7 @@ class ListService:
         self._peers = AntiEntropy(roster, links, self, trio.current_time)
         self.serve, self.is_older = self._peers.serve, self._peers.is_older
         self.deleted: Signal[[KnownModel]] = Signal()
+        self.heard: Signal[[]] = Signal()
         self._report = NodeReport()
         self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # with the epoch
         self._saving = trio.Lock()
@@ -145,12 +147,14 @@ class ListService:
         return ListSync(self.table.records(), self._epoch, self._report).message()
 
     async def merge_untrusted(self, peer: NodeId, message: Message) -> None:
-        sync = ListSync.read_untrusted(message)
+        sync, before = ListSync.read_untrusted(message), self.table.version
         for old, new in self.table.merge(sync.records):
             self._tell(old, new)
             # A newcomer hears of deletions from before its time, and may have pulled such a model by itself.
             if new.listing is Listing.DELETED and (old is not None or self._reports):
                 self.deleted.emit(new.model)
+        if self.table.version != before:
+            self.heard.emit()
         self._reports = {node: known for node, known in self._reports.items() if self._roster.directory.get(node)}
         epoch, known = self._reports.get(peer, (-1, NodeReport()))
         if (sync.epoch, sync.report.serial) > (epoch, known.serial):
