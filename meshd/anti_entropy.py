@@ -12,12 +12,13 @@ from typing import Final, Protocol
 import trio
 
 from meshd.directory import Member, Roster
-from meshd.errors import BadFrame, MeshdError
+from meshd.errors import MeshdError
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus
 
 EXCHANGE_S: Final = 3.0
 RETRY_S: Final = 10.0  # the longest pause; the first is a second
+_UNKNOWN: Final = "unknown stream kind"  # how every release refuses one
 
 
 class Replicated(Protocol):
@@ -103,4 +104,4 @@ class AntiEntropy:
             finally:
                 stream.cancel()
         except MeshdError as error:  # the peer is away, or of a release without this table
-            peer.older = isinstance(error, BadFrame)
+            peer.older = error.message.startswith(_UNKNOWN)

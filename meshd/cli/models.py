@@ -127,11 +127,11 @@ def _server_of(model: StoredModel, state: Path) -> str | None:
     return holder_of(state) if held else None
 
 
-def ensure(name: str) -> tuple[ModelSpec, Path | None]:
+def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
     """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
     if is_hash_model(name):
         return parse_hash_model(name).spec, None
-    store = background.store(state_dir(None))
+    store = background.store(state_dir(state))
     found = store.find(store.name_of(name))
     if found is None:
         fetch(stored_name(name), store)

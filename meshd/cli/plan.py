@@ -5,21 +5,26 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 from rich.table import Table
 
-from meshd import device, user_text
-from meshd.cli.common import Json, connect, console, everybody
+from meshd import config, device, user_text
+from meshd.cli.common import Json, NodeUrl, StateDir, connect, console, everybody, state_dir
+from meshd.cli.loaded import foreign_urls, listed_in, reach
+from meshd.cli.loading import present
 from meshd.cli.models import ensure
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms
-from meshd.election.forecast import ModelPlan, RoomPlan, plan_models
+from meshd.election.forecast import ModelPlan, RoomPlan, one_more, plan_models
 from meshd.election.forecast import plan as plan_room
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
+from meshd.hosting.placement import on_processor
+from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
 
@@ -79,20 +84,37 @@ def plan(
         list[str], typer.Argument(help="One model or several: a name, pulled if absent, or hash:L,layer_mb=M.")
     ],
     nodes: Annotated[
-        str, typer.Option("--nodes", help="Each device's memory for weights in MB, such as 2400,2400,8000.")
-    ],
+        str | None,
+        typer.Option(
+            "--nodes", help="Each device's memory for weights in MB, such as 2400,2400,8000; default: this room."
+        ),
+    ] = None,
     speeds: Annotated[str, typer.Option("--speeds", help="Relative speeds, such as 1,1,2.")] = "",
     without: Annotated[
         int | None, typer.Option("--without", help="Show the room after the loss of this node, counted from 1.")
     ] = None,
     kv_reserve: Annotated[
-        float,
-        typer.Option("--kv-reserve", min=0, max=0.9, help="Share of that memory that is kept for running answers."),
-    ] = 0.0,
+        float | None,
+        typer.Option(
+            "--kv-reserve",
+            min=0,
+            max=0.9,
+            help="Share of that memory kept for running answers; default: 0 with --nodes.",
+        ),
+    ] = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Divide a model among devices that you describe, and show what is missing, also after the loss of one."""
-    capacities = _numbers("--nodes", nodes, 0.0, MOST_MB, user_text.parse_mb)
+    """Divide a model among this room's devices, or those that you describe, and show what is missing, also after a loss."""
+    if nodes is None:
+        own = config.as_given(["--state-dir", str(state_dir(state))])
+        devices = _room(own, url, state, model[0])
+        names, capacities = list(devices), list(devices.values())
+        kv_reserve = own.kv_reserve if kv_reserve is None else kv_reserve
+    else:
+        capacities = _numbers("--nodes", nodes, 0.0, MOST_MB, user_text.parse_mb)
+        names, kv_reserve = [str(number) for number in range(1, len(capacities) + 1)], kv_reserve or 0.0
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
     if not capacities:
         raise UsageError("--nodes: no capacity given")
@@ -102,7 +124,8 @@ def plan(
         raise UsageError(f"--without: {without} is not one of the {len(capacities)} nodes")
     if len(model) > MAX_MODELS:
         raise UsageError(f"{len(model)} models are given; a node serves at most {MAX_MODELS}")
-    footprints = list({local.spec.digest: footprint_of(local) for local in map(_local, model)}.values())
+    found_here = [_local(name, state) for name in model]
+    footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
         typer.echo(f"without node {without}, before any rebalancing:")
@@ -110,31 +133,69 @@ def plan(
         plans = plan_models(
             footprints, capacities, ElectionSettings(kv_reserve=kv_reserve), speeds=relative, without=gone
         )
-        _show_models(plans, without, as_json=as_json)
+        _show_models(plans, names, without, as_json=as_json)
         return
     spec, stride = footprints[0].spec, footprints[0].stride
-    found = plan_room(
-        spec, capacities, ElectionSettings(kv_reserve=kv_reserve, stride=stride), speeds=relative, without=gone
-    )
+    settings = ElectionSettings(kv_reserve=kv_reserve, stride=stride)
+    found = plan_room(spec, capacities, settings, speeds=relative, without=gone)
     if as_json:
-        typer.echo(json.dumps({**_document(spec, found), "without": without}, indent=2))
+        typer.echo(json.dumps({**_document(spec, found, names), "without": without}, indent=2))
     else:
-        _draw(spec, found)
+        _draw(spec, found, names)
+        if without is None and (gain := _gain(found, one_more(spec, capacities, settings))):
+            typer.echo(f"one more device of {max(capacities):g} MB would give {gain}")
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
 
 
-def _local(name: str) -> LocalModel:
-    spec, store = ensure(name)
+def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, model: str) -> dict[str, float]:
+    """The capacities of the devices that would take part, by name. While no node runs, this device is the room."""
+    room = reach(foreign_urls(url, state), state_dir(state))
+    if room is None:
+        typer.echo("no node runs on this device, so the plan is for it alone; --nodes describes others", err=True)
+        return {own.name or config.default_name(): on_processor(own).capacity_mb}
+    with room:
+        peers, listed = present(room.get("/mesh/peers")), listed_in(room) or {}
+    row = listed.get(find_model(model.partition(",")[0], listed) or "")
+    left_out = {node["name"]: node["reason"] for node in (row["left_out"] if row else ())}
+    left_out |= {peer["name"]: "it is drained" for peer in peers if peer["state"] == "draining"}
+    for name, reason in left_out.items():
+        typer.echo(f"{name} takes no part: {reason}", err=True)
+    if not (devices := {peer["name"]: peer["capacity_mb"] or 0 for peer in peers if peer["name"] not in left_out}):
+        raise LocalError("no device of the room takes part; --nodes describes others")
+    return devices
+
+
+def _gain(now: RoomPlan, then: RoomPlan) -> str:
+    gains = (
+        (then.covered and not now.covered, "all layers"),
+        (then.context > now.context, f"a context of {then.context} tokens"),
+        (then.replicas > max(now.replicas, 1), f"{then.replicas} replicas of every layer"),
+    )
+    return " and ".join(words for applies, words in gains if applies)
+
+
+def _local(name: str, state: Path | None) -> LocalModel:
+    spec, store = ensure(name, state)
     return LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
 
 
-def _show_models(plans: Sequence[ModelPlan], without: int | None, *, as_json: bool) -> None:
+def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int | None, *, as_json: bool) -> None:
     table, models = Table("model", "state", "replicas", "node: layers", box=None, pad_edge=False), []
     for each in plans:
-        nodes = [{"node": index + 1, "layers": layers.json()} for index, layers in each.layers.items()]
-        models.append({"model": each.name, "state": each.state, "replicas": each.replicas, "nodes": nodes})
-        where = ", ".join(f"{index + 1}: {layers}" for index, layers in each.layers.items())
+        nodes = [
+            {"node": index + 1, "name": names[index], "layers": layers.json()} for index, layers in each.layers.items()
+        ]
+        models.append(
+            {
+                "model": each.name,
+                "state": each.state,
+                "replicas": each.replicas,
+                "context_length": each.context,
+                "nodes": nodes,
+            }
+        )
+        where = ", ".join(f"{names[index]}: {layers}" for index, layers in each.layers.items())
         table.add_row(each.name, each.state, str(each.replicas), where or "-")
     if as_json:
         typer.echo(json.dumps({"models": models, "without": without}, indent=2))
@@ -198,13 +259,14 @@ def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[
     return numbers
 
 
-def _document(spec: ModelSpec, found: RoomPlan) -> dict[str, Any]:
+def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[str, Any]:
     return {
         "model": spec.name,
         "num_layers": spec.num_layers,
         "nodes": [
             {
                 "node": seat.index + 1,
+                "name": names[seat.index],
                 "capacity_mb": seat.capacity_mb,
                 "layers": seat.layers.json() if seat.layers else None,
                 "weight_mb": round(seat.weight_mb, 1),
@@ -217,6 +279,7 @@ def _document(spec: ModelSpec, found: RoomPlan) -> dict[str, Any]:
         "single": [layers.json() for layers in found.single],
         "short_mb": found.short_mb,
         "covered": found.covered,
+        "context_length": found.context,
     }
 
 
@@ -224,7 +287,7 @@ def _short(found: RoomPlan) -> str:
     return f"layers {', '.join(map(str, found.missing))} are missing: {found.short_mb} MB short"
 
 
-def _draw(spec: ModelSpec, found: RoomPlan) -> None:
+def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:
     table = Table(box=None, pad_edge=False)
     for heading in ("node", "MB", "layers", "weights", "why", ""):
         table.add_column(heading)
@@ -235,7 +298,7 @@ def _draw(spec: ModelSpec, found: RoomPlan) -> None:
             start, end = (round(edge * width / spec.num_layers) for edge in (seat.layers.start, seat.layers.end))
             bar = "." * start + "#" * (end - start) + "." * (width - end)
         table.add_row(
-            str(seat.index + 1),
+            names[seat.index],
             f"{seat.capacity_mb:g}",
             str(seat.layers or "-"),
             f"{seat.weight_mb:.0f} MB",
@@ -243,5 +306,7 @@ def _draw(spec: ModelSpec, found: RoomPlan) -> None:
             bar,
         )
     console.print(table)
+    if found.covered:
+        typer.echo(f"context: {found.context} of {spec.context} tokens")
     if found.single:
         typer.echo("only one replica: " + ", ".join(map(str, found.single)))

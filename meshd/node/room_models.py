@@ -129,12 +129,15 @@ class RoomModels:
         able = [each for each in members if directory.label(each.node_id) not in left_out and not each.advert.draining]
         holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
         short_mb = math.ceil(known.size_bytes / MB - holds_mb)
-        if short_mb <= 0:
+        # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
+        host, all_heard = self._follower.host_of(known), all(each.advert.offer.digest == known.digest for each in able)
+        if short_mb <= 0 and not (all_heard and host is not None and self._node.residency.too_large(host)):
             return ""
         others = "".join(f". {name} takes no part: {why}" for name, why in left_out.items())
         if not able:
             return f"no device can serve it{others}"
-        return f"the room is {short_mb} MB short: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
+        short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
+        return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

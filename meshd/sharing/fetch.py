@@ -314,7 +314,7 @@ def holders(directory: Directory, digest: str) -> list[Member]:
 
 
 def _to_ask(directory: Directory, digest: str) -> Iterator[list[Member]]:
-    """Yield the peers in groups that are asked at once: the `holders`, then those that may have the files without serving them."""
+    """Yield peers in groups that are asked at once: the `holders`, then those that may have the files but not serve them."""
     serving = holders(directory, digest)
     known = {member.node_id for member in serving}
     alive = (member for member in directory.peers if member.state is NodeStatus.ALIVE and member.incompatible is None)

@@ -55,3 +55,14 @@ def test_a_plan_of_several_models_says_which_load_on_demand(capsys: pytest.Captu
     assert [each["state"] for each in json.loads(capsys.readouterr().out)["models"]] == ["loaded", "loaded", "idle"]
     assert run([*words, "hash:20", "--without", "1"]) == 1
     assert "too large for these nodes: hash:20" in capsys.readouterr().err
+
+
+def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "meshd.toml").write_text('name = "here"\ncapacity_mb = 1000', encoding="utf-8")
+    assert run(["plan", "hash:10", "--state-dir", str(tmp_path)]) == 1
+    said = capsys.readouterr()
+    assert "for it alone" in said.err
+    assert said.out.splitlines()[1].split()[:3] == ["here", "1000", "0..8"]
+    assert "one more device of 1000 MB would give all layers" in said.out

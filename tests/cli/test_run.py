@@ -90,6 +90,8 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     mesh = meshd("status", "--json", "--url", node.url)["mesh"]
     assert first.out == meshd("run", "why not?", "--state-dir", "two", "--join", mesh).out
     assert first.out == meshd("run", "why not?", "--state-dir", "none", "--url", node.url).out
+    plan = meshd("plan", "hash:14", "--json")
+    assert (plan["covered"], [node["capacity_mb"] for node in plan["nodes"]]) == (True, [1000, 1000])
     meshd("run", "hash:4", "--state-dir", "two")
     assert "it still runs on " in meshd("stop", "hash:4", "--state-dir", "two").err
     assert "meshd stop hash:4 --room" in meshd("stop", "hash:4", "--state-dir", "two", status=1).err

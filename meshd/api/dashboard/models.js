@@ -12,7 +12,9 @@ export function startModels(onChange) {
   changed = onChange;
   $("add-model-form").addEventListener("submit", async (event) => {
     event.preventDefault();
-    if (await order("load", event.target.elements.name.value.trim())) event.target.reset();
+    const { name } = event.target.elements;
+    if (await order("load", name.value.trim())) event.target.reset();
+    else name.select();
   });
 }
 
