@@ -1,8 +1,8 @@
 """One `meshd run` in a room whose devices each hold less than the model; then a replica, a kill, and a power cut of all.
 
 Needs root. The devices are network namespaces with state folders of their own, joined by invites as the README does. They share
-this checkout's installation (`first_run` measures installing) and have no internet. ``ONE_COMMAND_MODELS`` names the GGUF files and
-checkpoint folders to run, separated by colons; each is given to one device only. The reference is the same command on a lone
+this checkout's installation (`first_run` measures installing) and have no internet. ``ONE_COMMAND_MODELS`` names the GGUF files
+and checkpoint folders to run, separated by colons; each is given to one device only. The reference is the same command on a lone
 device that holds the whole model.
 """
 
@@ -81,7 +81,7 @@ def run() -> None:
             shares = (SMALL, SMALL, SMALL, LARGE, LARGE)
             devices = [Device(lab, host, Path(place), int(share * size_mb)) for host, share in enumerate(shares)]
             try:
-                measure(model.absolute(), size_mb, *devices)
+                measure(model.absolute(), size_mb, devices)
             finally:
                 for device in devices:
                     device.kill()
@@ -94,7 +94,8 @@ def first_answer_s(device: Device, model: Path) -> float:
     return time.monotonic() - began
 
 
-def measure(model: Path, size_mb: int, n1: Device, n2: Device, n3: Device, n4: Device, alone: Device) -> None:
+def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
+    n1, n2, n3, n4, alone = devices
     recorder, about = Recorder("one_command"), {"model": model.name, "size_mb": size_mb}
     alone_s = first_answer_s(alone, model)
     alone.kill()

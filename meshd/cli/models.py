@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -21,7 +21,7 @@ from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election import service
-from meshd.errors import LocalError, MeshdError
+from meshd.errors import LocalError, MeshdError, StateError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.checkpoint import QSPEC_FILE
@@ -109,11 +109,21 @@ def remove(
         model = store.find(meant)
         server = _server_of(model, folder) if model is not None else None
         typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
+        if meant in map(stored_name, _listed_at(folder)):
+            warn(f"{meant} is still on the room's list: `meshd stop {meant} --room` takes it off")
         if server is not None:
             warn(
                 f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
                 " settings or its room ask for the model, its next start fetches it again"
             )
+
+
+def _listed_at(state: Path) -> list[str]:
+    from meshd.room_list import service as room_list
+
+    with suppress(StateError):  # the node takes the list from the others
+        return [record.model.name for record in room_list.read(state).records if record.listed]
+    return []
 
 
 def _server_of(model: StoredModel, state: Path) -> str | None:

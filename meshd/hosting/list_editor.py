@@ -84,6 +84,8 @@ class ListEditor:
         """
         given = _checked(typed, "model")
         name = given.partition(",")[0]
+        if digest and (is_hash_model(name) or "@" in name):
+            raise CallerError("digest goes with the plain name of a stored model", param="digest")
         if (running := self._additions.get(name)) is not None and not running.done.is_set():
             running.ask |= ask
             return running

@@ -15,7 +15,7 @@ import trio
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.assign import smallest_layer_mb
-from meshd.errors import MeshdError, ModelNotFound
+from meshd.errors import CallerError, MeshdError, ModelNotFound
 from meshd.eventlog import EventLog
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost
@@ -222,12 +222,8 @@ class ListFollower:
         listed = self._table.listed()
         for record in listed:
             host = self.host_of(record.model)
-            if host is not None and host.config.model is None and self._config.follows_room and not host.closing:
-                self._take_over(host)
-            if host in self._own_hosts() and host is not None and not host.closing:  # it was loaded here again
-                self._room.own.stopped.pop(record.model.name, None)
-            if host is not None and host.serving.refusal and self._asked.get(record.model.name) == record.asked:
-                self._refused[record.model.name] = record.asked, host.serving.refusal
+            if host is not None and not host.closing:
+                self._note_host(record, host)
         own = self._own_hosts()
         chosen = self._table.chosen(
             MAX_MODELS - len(own),
@@ -243,10 +239,17 @@ class ListFollower:
         self._pass_on_asks(listed)
         self._adopt_unlisted()
 
-    def _take_over(self, host: ModelHost) -> None:
-        """A model that this node adopted from its neighbours follows the list once it is on it."""
-        if self._hosts.origin(host) is Origin.OWN:
-            self._hosts.load(host.name, Origin.LIST, exact=True)
+    def _note_host(self, record: ListRecord, host: ModelHost) -> None:
+        name, origin = record.model.name, self._hosts.origin(host)
+        if host.serving.refusal:
+            if self._asked.get(name) == record.asked:
+                self._refused[name] = record.asked, host.serving.refusal
+        elif origin is Origin.OWN and host.config.model is None and self._config.follows_room:
+            self._hosts.load(
+                host.name, Origin.LIST, exact=True
+            )  # it was adopted from the neighbours, and is listed now
+        elif origin is not Origin.LIST:
+            self._room.own.stopped.pop(name, None)  # it was loaded here again
 
     def _forget_unlisted(self) -> None:
         own, names = self._room.own, {record.model.name for record in self._table.listed()}
@@ -288,7 +291,10 @@ class ListFollower:
             return
         if host is None or host.serving.refusal:
             if sum(bool(each.name) and not each.serving.refusal for each in self._hosts) < MAX_MODELS:
-                self._hosts.load(known.given, Origin.LIST, exact=True)
+                try:
+                    self._hosts.load(known.given, Origin.LIST, exact=True)
+                except CallerError as error:  # such as a dtype of a later version
+                    self._refused[known.name] = record.asked, error.message
         elif not known.files and host.digest and (host.config.model or known.given) != known.given:
             self._begin(host.name, self._hosts.renew, host, known.given)  # a rehearsal model with other options
 

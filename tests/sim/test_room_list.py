@@ -136,3 +136,17 @@ async def test_a_model_that_is_asked_for_on_two_nodes_is_pulled_by_one(script):
     for wrong in ("", "../x", "/etc/x.gguf", "hash:x", 7):
         with pytest.raises(CallerError):
             await call(n1, "/api/pull", {"model": wrong})
+    for model, digest in (("m", "xyz"), ("hash:4", "0" * 32)):
+        with pytest.raises(CallerError, match="digest"):
+            await administer(n1, "load", model=model, digest=digest, room=True)
+
+
+@story
+async def test_a_listed_model_that_this_version_cannot_load_is_reported_and_harms_nothing(script):
+    n1, n2 = await room_of(script, 300, 300)
+    with mock.patch("meshd.hosting.hosts.model_name", side_effect=ValueError("fp4 is not a dtype")):
+        await administer(n1, "load", model=flag(2), room=True)
+        await trio.sleep(3.0)
+    assert "n1 takes no part: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
+    await administer(n2, "load", model=flag(2), room=True)
+    await script.answered(n1, 2)
