@@ -49,6 +49,7 @@ from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_j
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
+from meshd.chain.context import advertised_context
 from meshd.errors import (
     MethodNotAllowed,
     ModelNotFound,
@@ -432,7 +433,12 @@ class App:
 
     def _served_cards(self) -> list[ModelCard]:
         """Return the models that nodes offer, and that are loaded or that a request would load."""
-        cards = {hive.digest: ModelCard(hive, self._created) for hive in self._hives() if hive.whole or hive.idle}
+        held = partial(advertised_context, self._node.models()[0].directory())
+        cards = {
+            hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
+            for hive in self._hives()
+            if hive.whole or hive.idle
+        }
         for local in self._node.models():
             if (spec := announced(local)) and (card := cards.get(spec.digest)):
                 facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()

@@ -32,10 +32,11 @@ class ModelCard:
     template: TemplateFacts = field(default_factory=TemplateFacts)
     expires: float = math.inf  # in Unix seconds
     known: KnownModel | None = None
+    held_context: int = 0  # what other nodes say that they hold
 
     @property
     def _context(self) -> int | None:
-        return self.spec.context if self.spec else self.known.context if self.known else None
+        return self.spec.context if self.spec else self.held_context or (self.known.context if self.known else None)
 
     def v1_fields(self) -> dict[str, Any]:
         """What ``/v1/models`` has beside the model's identity. Clients look for the context under several names."""

@@ -7,6 +7,7 @@ value for `HOLD_S` after a node of that route has gone. Times are monotonic seco
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from meshd.directory import Directory, Member
@@ -21,18 +22,30 @@ _RELEASED_GRAIN: Final = 256
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
     """The tokens that the roomiest route holds now, and its nodes. 0 and none while some layer has no holder."""
+    tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
+    return min(tokens, spec.context), nodes
+
+
+def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:
+    """The tokens of `best_route` for a model that this node does not serve; 0 if its holders do not say."""
+    return _widest(directory.focused(digest), digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
+
+
+def _widest(
+    directory: Directory, digest: str, num_layers: int, tokens_at: Callable[[Member, LayerRange], int]
+) -> tuple[int, frozenset[NodeId]]:
     holders = [
-        (_tokens_at(member, layers, spec), member.node_id, layers)
+        (tokens_at(member, layers), member.node_id, layers)
         for member in directory.members.values()
-        if _present(member) and member.advert.offer.digest == spec.digest and (layers := member.advert.offer.layers)
+        if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
     ]
-    missing, nodes = set(range(spec.num_layers)), set()
+    missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):
         if useful := missing.intersection(range(layers.start, layers.end)):
             missing -= useful
             nodes.add(node)
         if not missing:
-            return min(tokens, spec.context), frozenset(nodes)
+            return tokens, frozenset(nodes)
     return 0, frozenset()
 
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 import trio
 
 from meshd.api import views
+from meshd.chain.context import advertised_context
 from meshd.config import Config
 from meshd.doctor.layers import absent, arriving
 from meshd.errors import DeadlineExceeded, NotReady
@@ -69,12 +70,15 @@ class RoomModels:
     def _row(self, record: ListRecord) -> dict[str, Any]:
         known, standing = record.model, self.standing(record.model)
         host = self._follower.host_of(known)
-        spec = host.served.spec if host else None
+        if host and (spec := host.served.spec):
+            context = host.chain.context_length(spec)
+        else:
+            context = advertised_context(self._node.directory(), known.digest, known.num_layers) or known.context
         return {
             "name": known.name,
             "digest": known.digest,
             "state": standing.state,
-            "context_length": host.chain.context_length(spec) if host and spec else known.context,
+            "context_length": context,
             "replicas": standing.replicas,
             "left_out": [{"name": name, "reason": why} for name, why in (self.left_out(known.digest) or {}).items()],
             **({"progress": round(standing.progress, 3)} if standing.progress is not None else {}),

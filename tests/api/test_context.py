@@ -1,6 +1,8 @@
 """Every endpoint announces, and enforces, the context that the room's memory holds."""
 
-from tests.api.rig import SPEC, Rig, client
+from dataclasses import replace
+
+from tests.api.rig import SPEC, TWO, Rig, client
 from tests.fakes.chain import FakeChain
 
 
@@ -16,3 +18,12 @@ def test_the_announced_context_is_the_chains_and_a_longer_prompt_gets_the_cure()
         refused = http.post("/v1/completions", json={"model": SPEC.name, "prompt": [65] * 41})
     assert (refused.status_code, refused.json()["error"]["code"]) == (400, "context_length_exceeded")
     assert "--capacity-mb" in refused.json()["error"]["message"]
+
+
+def test_a_node_without_the_model_announces_what_its_holders_advertise():
+    members = [
+        replace(each, advert=replace(each.advert, offers=(replace(each.advert.offer, kv_tokens=tokens),)))
+        for each, tokens in zip(TWO.members.values(), (700, 300), strict=True)
+    ]
+    with client(Rig(spec=None, text=None, directory=TWO.replace(members))) as http:
+        assert http.get("/v1/models").json()["data"][0]["context_length"] == 300
