@@ -10,6 +10,7 @@ Offsets and sizes are bytes, offsets from the start of the file. Errors: ModelRe
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import re
@@ -111,19 +112,22 @@ def read_checkpoint(folder: Path) -> Checkpoint:
     if not index.is_file():
         return _read_unindexed(folder)
     places = parse_index_untrusted(read_capped(index, JSON_CAP_BYTES), INDEX_FILE)
+    files = sorted(set(places.values()))
+    if not any((folder / file).is_file() for file in files):  # the index may be left over from other files
+        with contextlib.suppress(ModelRefused):
+            return _read_unindexed(folder)
+    damaged: dict[str, str] = {}
+    headers = {file: _header_of(folder / file, damaged) if (folder / file).is_file() else None for file in files}
+    anywhere = {name: tensor for header in headers.values() for name, tensor in (header or {}).items()}
     found: dict[str, TensorInfo] = {}
     absent: dict[str, str] = {}
-    damaged: dict[str, str] = {}
-    for file in sorted(set(places.values())):
-        named = [name for name, where in places.items() if where == file]
-        header = _header_of(folder / file, damaged) if (folder / file).is_file() else None
-        if header is None:
-            absent.update(dict.fromkeys(named, file))
-            continue
-        for name in named:
-            if name not in header:
-                raise ModelRefused(f"{INDEX_FILE} says {file} holds {name!r}, and it does not")
-            found[name] = header[name]
+    for name, file in sorted(places.items(), key=lambda place: place[1]):
+        if (header := headers[file]) is None:
+            absent[name] = file
+        elif name in anywhere:
+            found[name] = header.get(name, anywhere[name])
+        else:
+            raise ModelRefused(f"{INDEX_FILE} says {file} holds {name!r}, and it does not")
     return Checkpoint(folder, found, absent, damaged)
 
 

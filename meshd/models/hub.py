@@ -32,8 +32,10 @@ from meshd.models.checkpoint import (
 )
 from meshd.models.files import Progress
 from meshd.models.gguf.reader import gguf_name
+from meshd.models.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_gguf_model
 from meshd.models.manifest import TOKENIZER_FILES
 from meshd.models.names import nearest_model
+from meshd.models.proxies import settle_proxies, suspects
 from meshd.models.spec import refuse_unsafe
 from meshd.models.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
 
@@ -44,7 +46,9 @@ PAUSE_S = 1.0
 TIMEOUT_S = 20.0  # without a byte
 WAITS: Final = 20  # consecutive rate-limit waits
 LONGEST_WAIT_S: Final = 900.0  # the hub counts requests in windows of five minutes
-_BESIDE_GGUF: Final = re.compile(r"mmproj|imatrix", re.IGNORECASE)  # auxiliary files, not models
+RANGE_BYTES = (
+    2 << 30
+)  # at most so much is asked for at once: the hub's storage may refuse to send a very large file whole
 _NO_REASON: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
@@ -58,6 +62,10 @@ _SHA256: Final = re.compile(r"[0-9a-f]{64}\Z")
 def default_endpoint() -> str:
     """The hub that ``HF_ENDPOINT`` names, else the public one."""
     return os.environ.get("HF_ENDPOINT", "").rstrip("/") or "https://huggingface.co"
+
+
+class DamagedDownload(LocalError):
+    """A file came with another SHA-256 than the hub announced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +103,18 @@ class HubRepository:
             self.names()
         return self.commit
 
-    def gguf_files(self) -> list[str]:
-        """The names of its GGUF files."""
-        return [name for name in self.names() if is_gguf_model(name)]
+    def gguf_models(self) -> dict[str, tuple[str, ...]]:
+        """The files of each of its GGUF models, by tag."""
+        return gguf_models(self.names())
+
+    def choose_gguf(self, wanted: str) -> str:
+        """The tag of the GGUF that ``wanted`` means."""
+
+        def head_of(name: str) -> bytes:
+            remote = self.require(name)
+            return b"".join(self.stream(remote, 0, min(HEAD_BYTES, remote.size_bytes)))
+
+        return choose_gguf(self.gguf_models(), wanted, self.repository, head_of)
 
     def has_checkpoint(self) -> bool:
         """True unless the repository has the model only as GGUF."""
@@ -105,7 +122,7 @@ class HubRepository:
             named = any(map(self.describe, (SINGLE_FILE, INDEX_FILE)))
             if named or any(name.endswith(".safetensors") for name in self.names()):
                 return True
-        return not self.gguf_files()
+        return not self.gguf_models()
 
     def fetch_small(self) -> list[Path]:
         """Fetch config, tokenizer and index, so that a model can be refused before gigabytes are downloaded."""
@@ -134,6 +151,9 @@ class HubRepository:
         if index is None:
             return [self.require(name) for name in unindexed_files(self.names(), self.repository)]
         names = sorted(set(parse_index_untrusted(_read(self._fetch(index, None)), INDEX_FILE).values()))
+        if not any(map(self.describe, names)):  # the index was left over from other files
+            with contextlib.suppress(ModelRefused):
+                names = unindexed_files(self.names(), self.repository)
         for name in names:
             if self.describe(name) is None:
                 raise ModelRefused(f"{self.repository}: {INDEX_FILE} names {name}, which is not in the repository")
@@ -198,6 +218,7 @@ class HubRepository:
         """Call ``ask`` and convert the library's errors to meshd's. Returns None if ``what`` does not exist."""
         from huggingface_hub import errors  # noqa: PLC0415  see _describe
 
+        settle_proxies(self.endpoint)
         try:
             return self._patiently(ask)
         except errors.GatedRepoError as error:
@@ -223,8 +244,7 @@ class HubRepository:
             raise
         except Exception as error:  # the library lets its HTTP client's own errors through, whichever that is
             raise LocalError(
-                f"{self.endpoint} cannot be reached for {self.repository}: {_line(error)}; is this device online? "
-                "HF_ENDPOINT names a mirror"
+                f"{self.endpoint} cannot be reached for {self.repository}: {_line(error)}; {suspects(self.endpoint, error)}"
             ) from error
 
     def _patiently(self, ask: Callable[[], T]) -> T:
@@ -269,11 +289,28 @@ class HubRepository:
                 file.write(piece)
                 if report is not None:
                     report.at(file.tell())
-        if _SHA256.match(remote.etag) and _sha256(part) != remote.etag:
+        try:
+            self.require_intact(remote, _sha256(part))
+        except DamagedDownload:
             part.unlink()
-            raise LocalError(f"{self.repository}/{remote.name} came damaged (its SHA-256 is another); pull again")
+            raise
         part.replace(whole)
         return whole
+
+    def require_intact(self, remote: RemoteFile, sha256: str) -> None:
+        """Raise DamagedDownload unless ``sha256`` is the file's. A mirror's etags may be no hashes, and then say nothing."""
+        if _SHA256.match(remote.etag) and sha256 != remote.etag:
+            raise DamagedDownload(f"{self.repository}/{remote.name} came damaged (its SHA-256 is another); pull again")
+
+    def stream_checked(self, remote: RemoteFile) -> Iterator[bytes]:
+        """Stream a whole file. The last piece comes only if all of it was intact."""
+        total, done = hashlib.sha256(), 0
+        for piece in self.stream(remote, 0, remote.size_bytes):
+            total.update(piece)
+            done += len(piece)
+            if done == remote.size_bytes:
+                self.require_intact(remote, total.hexdigest())
+            yield piece
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
         """Stream bytes ``[start, end)`` of a file. Retries as long as attempts make progress."""
@@ -296,12 +333,13 @@ class HubRepository:
                 time.sleep(PAUSE_S)
 
     def _receive(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream one response until it ends or fails."""
+        """Stream one response, of at most `RANGE_BYTES` if the server gives ranges, until it ends or fails."""
         from huggingface_hub import utils  # noqa: PLC0415  see _describe
 
         headers = {**utils.build_hf_headers(), "Accept-Encoding": "identity"}
-        if (start, end) != (0, remote.size_bytes):
-            headers["Range"] = f"bytes={start}-{end - 1 if end < remote.size_bytes else ''}"
+        asked = min(end, start + RANGE_BYTES)
+        if (start, asked) != (0, remote.size_bytes):
+            headers["Range"] = f"bytes={start}-{asked - 1 if asked < remote.size_bytes else ''}"
         with contextlib.ExitStack() as stack:
             answer = self._patiently(lambda: self._open(remote.url, headers, stack))
             skipped = 0 if answer.status_code == 206 else start  # a server without range support starts at 0
@@ -343,11 +381,6 @@ class _Total:
 
     def at(self, done_bytes: int) -> None:
         self.progress("download", self.before_bytes + done_bytes, self.total_bytes)
-
-
-def is_gguf_model(name: str) -> bool:
-    """True for the name of a GGUF file that holds a model, or a part of one."""
-    return name.lower().endswith(".gguf") and not _BESIDE_GGUF.search(name)
 
 
 def without_config(names: Iterable[str], where: str, gguf: str) -> str:

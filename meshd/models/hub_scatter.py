@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,16 +16,15 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.errors import LocalError, ModelRefused
+from meshd.errors import ModelRefused
 from meshd.models.checkpoint import encode_header
 from meshd.models.files import Progress
 from meshd.models.gguf.keep import stored_form
 from meshd.models.gguf.reader import GgufTensor
-from meshd.models.hub import HubRepository, RemoteFile
+from meshd.models.hub import DamagedDownload, HubRepository, RemoteFile
 
 _NOTE_EVERY_BYTES: Final = 32 << 20  # what a killed process or a power cut loses at most
 _PIECE_BYTES: Final = 1 << 20
-_SHA256: Final = re.compile(r"[0-9a-f]{64}")  # a mirror may have other etags
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,11 +86,11 @@ class ScatteredDownload:
                 hashes[extent.tensor] = own.hexdigest()
                 tell("hash", done + extent.end, total)
             done += remote.size_bytes
-            if _SHA256.fullmatch(remote.etag) and remote.etag != whole.hexdigest():
+            try:
+                self._repository.require_intact(remote, whole.hexdigest())
+            except DamagedDownload:
                 shutil.rmtree(self.folder)
-                raise LocalError(
-                    f"{self._repository.repository}/{remote.name} came damaged (its SHA-256 is another); pull again"
-                )
+                raise
         hashes.pop("", None)
         return hashes
 

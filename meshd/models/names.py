@@ -27,9 +27,10 @@ _HUB: Final = re.compile(r"(?:https?://+)?(?:www\.)?(?:hf\.co|huggingface\.co)/+
 _OLLAMA: Final = re.compile(r"(?:https?://+)?(?:www\.|registry\.)?ollama\.(?:com|ai)/library/([^/?#]+)", re.IGNORECASE)
 _PAGES: Final = ("tree", "blob", "resolve", "raw", "commit")
 _QUANTISATION: Final = re.compile(
-    r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
+    r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|NVFP4|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
     re.IGNORECASE,
 )
+_BITS_ONLY: Final = re.compile(r"(?<![A-Za-z0-9])Q[2-8](?![A-Za-z0-9])", re.IGNORECASE)  # Phi-3-mini-q4.gguf
 
 
 def without_host(given: str) -> str:
@@ -64,8 +65,14 @@ def ascii_name(text: str) -> str:
 
 def quantisation_in(text: str) -> str | None:
     """The quantisation in a GGUF's file or folder name, in upper case as in llama.cpp, or None."""
-    found = _QUANTISATION.findall(text)
+    found = _QUANTISATION.findall(text) or _BITS_ONLY.findall(text)
     return found[-1].upper().replace("UD_", "UD-") if found else None
+
+
+def plain_quantisation(text: str) -> str | None:
+    """`quantisation_in` by llama.cpp's own name for it: ``UD-Q4_K_M`` and ``q4`` are ``Q4_K_M``, and ``fp16`` is ``F16``."""
+    kind = (quantisation_in(text) or "").removeprefix("UD-")
+    return {"FP16": "F16", "FP32": "F32", "Q4": USUAL_QUANTISATION, "Q8": "Q8_0"}.get(kind, kind) or None
 
 
 def find_model(given: str, known: Iterable[str]) -> str | None:
@@ -77,6 +84,7 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
         found = [name for name in names if name.lower() == wanted]
         found = found or [name for name in names if _is_on_hub(name, wanted)]
         found = found or [name for name in names if ":" in name and _is_on_hub(name.partition(":")[0], wanted)]
+        found = found or [name for name in names if _is_quantised_alike(name, wanted)]
         if len(found) > 1:
             found = [name for name in found if name.endswith(f":{USUAL_QUANTISATION}")]
         if found:
@@ -110,6 +118,13 @@ def _spellings(wanted: str) -> Iterator[str]:
         yield f"{base}:{tag.removesuffix('.gguf')}"
         if (named := quantisation_in(tag)) is not None:
             yield f"{base}:{named.lower()}"
+
+
+def _is_quantised_alike(name: str, wanted: str) -> bool:
+    """True if ``wanted`` (lower case) names the model's quantisation in other words than its tag does."""
+    (place, _, tag), (asked, _, kind) = name.partition(":"), wanted.partition(":")
+    alike = quantisation_in(kind) == kind.upper() and plain_quantisation(kind) == plain_quantisation(tag)
+    return alike and _is_on_hub(place, asked)
 
 
 def _is_on_hub(name: str, wanted: str) -> bool:

@@ -28,7 +28,9 @@ from meshd.models.checkpoint import (
     JSON_CAP_BYTES,
     QSPEC_FILE,
     SINGLE_FILE,
+    parse_index_untrusted,
     read_capped,
+    read_checkpoint,
     refuse_not_finite,
     write_index,
 )
@@ -38,7 +40,7 @@ from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import keep_gguf, lay_out
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
-from meshd.models.hub_tensors import HubGguf, choose_gguf, fetch_layers, find_places, gguf_models, open_hub_gguf
+from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, read_manifest, write_manifest
 from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
@@ -129,7 +131,7 @@ def _weight_bytes(source: Source, repository: HubRepository | None) -> int:
     if repository is None:
         return 0
     if source.tag:
-        return sum(repository.require(name).size_bytes for name in gguf_models(repository.gguf_files())[source.tag])
+        return sum(repository.require(name).size_bytes for name in repository.gguf_models()[source.tag])
     repository.fetch_small()  # refuses what is no model, with a better reason than a missing file
     return sum(file.size_bytes for file in repository.weights())
 
@@ -200,9 +202,8 @@ def _repository(source: Source, store: ModelStore, warn: Callable[[str], None]) 
 
 def _with_tag(source: Source, repository: HubRepository, warn: Callable[[str], None]) -> Source:
     """The source with its GGUF tag resolved to the canonical name."""
-    models = gguf_models(repository.gguf_files())
-    tag = choose_gguf(models, source.tag, source.place)
-    if not source.tag and len(models) > 1:
+    models, tag = repository.gguf_models(), repository.choose_gguf(source.tag)
+    if len(models) > 1 and (not source.tag or (source.tag.upper() != tag.upper() and "." not in source.tag)):
         warn(f"{source.place}:{tag} is taken; there are also {', '.join(sorted(set(models) - {tag}))}")
     return replace(source, tag=tag, name=f"{source.place}:{tag}")
 
@@ -244,7 +245,7 @@ def _fill(
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, tell, begin)
-            hashes = convert_gguf(fetched.path, folder, tell, fetched.reserve, fetched.fetch)
+            hashes = convert_gguf(fetched.found.model, folder, tell, fetched.reserve, fetched.fetch)
     else:
         for path in repository.fetch_small():
             _link(path, folder / path.name)
@@ -268,10 +269,6 @@ class _HubFile:
     tell: Progress
     begin: Callable[[], None]
     consumed: bool = False
-
-    @property
-    def path(self) -> Path:
-        return next(iter(self.found.files))
 
     def reserve(self, total: int, largest: int) -> bool:
         lacking = self.repository.lacking_bytes(self.found.files.values())
@@ -324,15 +321,18 @@ def _settle_small(folder: Path, warn: Callable[[str], None]) -> None:
 
 
 def _settle_weights(folder: Path) -> None:
-    """Make unindexed weights findable: rename a single file, or write an index for several."""
-    if (folder / SINGLE_FILE).is_file() or (folder / INDEX_FILE).is_file():
+    """Make weights findable that no index names: rename a single file, or write an index for several."""
+    if (folder / SINGLE_FILE).is_file():
         return
-    tensors = open_folder(folder).checkpoint.tensors
-    files = {tensor.file for tensor in tensors.values()}
-    if len(files) == 1:
+    checkpoint, index = read_checkpoint(folder), folder / INDEX_FILE
+    places = {**checkpoint.absent, **{name: tensor.file for name, tensor in checkpoint.tensors.items()}}
+    if index.is_file() and places == parse_index_untrusted(read_capped(index, JSON_CAP_BYTES), INDEX_FILE):
+        return
+    index.unlink(missing_ok=True)  # it may be a hard link to the download
+    if len(files := set(places.values())) == 1:
         (folder / files.pop()).rename(folder / SINGLE_FILE)
     else:
-        write_index(folder, {name: tensor.file for name, tensor in tensors.items()})
+        write_index(folder, places)
 
 
 def _as_utf8(folder: Path) -> None:
@@ -424,5 +424,5 @@ def _link(source: Path, target: Path) -> None:
     """Hard-link a fetched file, so that a later failure does not cost a second download."""
     try:
         os.link(source, target)
-    except OSError:  # a filesystem without links
+    except (OSError, AttributeError):  # a filesystem without links, or Termux's Python, which lacks the function
         source.rename(target)

@@ -11,7 +11,7 @@ import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models.digest import verify_shard
-from meshd.models.hub_tensors import choose_gguf, gguf_models
+from meshd.models.hub_choice import choose_gguf, gguf_models
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
 from meshd.models.shard import IncomingShard, companions_of

@@ -239,7 +239,7 @@ def _shortest_float32(value: float) -> float:
 
 
 def convert_gguf(
-    source: Path,
+    source: Path | Gguf,
     target: Path,
     progress: Progress | None = None,
     reserve: Callable[[int, int], bool] = lambda _total, _largest: False,
@@ -247,7 +247,7 @@ def convert_gguf(
 ) -> dict[str, str]:
     """Convert ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
     ``reserve`` is called first with the size. ``begin`` is called after config and tokenizer, before the weights."""
-    model = open_gguf(source)
+    model = source if isinstance(source, Gguf) else open_gguf(source)
     factors = [tensor.values().tolist() for tensor in model.tensors if tensor.name == ROPE_FACTORS]
     layout = read_layout(
         model.metadata, {tensor.name: tensor.shape for tensor in model.tensors}, factors[0] if factors else None

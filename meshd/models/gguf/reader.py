@@ -25,6 +25,11 @@ _NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos
 _VERSIONS: Final = (2, 3)
 _SPLIT: Final = frozenset({"split.no", "split.count", "split.tensors.count"})
 _PIECE_BYTES: Final = 4 << 20
+_NEWER_TYPES: Final = {
+    40: "NVFP4",
+    41: "Q1_0",
+    42: "Q2_0",
+}  # which the ``gguf`` package lacks, in some versions or in all
 _PART: Final = re.compile(
     r"(?P<name>.+)-(?P<number>[0-9]{5})-of-(?P<count>[0-9]{5})(?P<suffix>\.gguf)\Z", re.IGNORECASE
 )
@@ -90,6 +95,12 @@ def gguf_name(path: Path) -> str:
     return match["name"] if match else path.stem
 
 
+def part_count(path: Path) -> int:
+    """The number of files that a GGUF has, by the name of one of them."""
+    match = _PART.match(path.name)
+    return int(match["count"]) if match else 1
+
+
 def gguf_parts(path: Path) -> tuple[Path, ...]:
     """All files of the GGUF that ``path`` is, or is a part of, in order. ModelRefused names the parts that are missing."""
     match = _PART.match(path.name)
@@ -106,10 +117,11 @@ def gguf_parts(path: Path) -> tuple[Path, ...]:
     return parts
 
 
-def open_gguf(path: Path) -> Gguf:
-    """Read the headers of the GGUF at ``path``, of all its parts if it is split."""
+def open_gguf(path: Path, sizes: Mapping[Path, int] | None = None) -> Gguf:
+    """Read the headers of the GGUF at ``path``, of all its parts if it is split. ``sizes`` has the full sizes of files of which
+    only the beginning is here."""
     parts = gguf_parts(path)
-    headers = [_read(part) for part in parts]
+    headers = [_read(part, (sizes or {}).get(part)) for part in parts]
     first = headers[0].metadata
     tensors = tuple(tensor for header in headers for tensor in header.tensors)
     for number, (part, header) in enumerate(zip(parts, headers, strict=True)):
@@ -125,12 +137,12 @@ def open_gguf(path: Path) -> Gguf:
     return Gguf(first, headers[0].types, tensors, max(header.header_bytes for header in headers))
 
 
-def _read(path: Path) -> Gguf:
+def _read(path: Path, full_size: int | None) -> Gguf:
     """One file."""
     size = path.stat().st_size
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), min(size, _HEADER_CAP), access=mmap.ACCESS_READ) as data:
-            return _Header(data).read(path, size)
+            return _Header(data).read(path, full_size or size)
     except (ValueError, IndexError, KeyError, struct.error, RecursionError) as error:
         raise ModelRefused(f"{path.name} is not a readable GGUF file: {_mistaken(path) or error}") from error
 
@@ -197,7 +209,11 @@ class _Header:
 
         name = self._text()
         shape = tuple(self._number("Q") for _ in range(self._count("I")))[::-1]
-        kind = gguf.GGMLQuantizationType(self._number("I"))
+        number = self._number("I")
+        if number not in set(gguf.GGMLQuantizationType):
+            named = _NEWER_TYPES.get(number, f"number {number}")
+            raise ModelRefused(f"GGUF tensors of type {named} cannot be run yet: take another quantisation")
+        kind = gguf.GGMLQuantizationType(number)
         values, size = gguf.GGML_QUANT_SIZES[kind]
         if not shape or shape[-1] % values:
             raise ValueError(f"tensor {name!r} of {kind.name} has shape {list(shape)}")

@@ -1,0 +1,108 @@
+"""Chooses a model among the GGUF files of a repository.
+
+Beside its models, a repository may have vision encoders, importance matrices and small draft models. Most of them are known by
+their names. Where several files still fit, their first bytes decide. Errors: ModelNotFound.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final
+
+from meshd.errors import ModelNotFound
+from meshd.models.gguf.architectures import ARCHITECTURES
+from meshd.models.gguf.reader import gguf_name, part_count
+from meshd.models.names import USUAL_QUANTISATION, plain_quantisation, quantisation_in
+
+HEAD_BYTES: Final = 16 << 10
+"""So much of a file has the keys that say what it is."""
+
+_BESIDE: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
+_NEXT_BEST: Final = (
+    *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
+    *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
+)
+_BITS: Final = "456832"  # the order of all other quantisations
+
+
+def is_gguf_model(name: str) -> bool:
+    """True for the name of a GGUF file that holds a model, or a part of one."""
+    file = PurePosixPath(name).name.lower()
+    is_matrix = "imatrix" in file and quantisation_in(file) is None  # else it is a model that was made with one
+    return file.endswith(".gguf") and not _BESIDE.search(file) and not is_matrix
+
+
+def gguf_models(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
+    """The GGUF models among a repository's files: ``tag -> files``. The tag is the quantisation that file or folder names; where
+    several have the same, the file's name. A model that is there both whole and in parts is taken in the fewest files."""
+    sets: dict[str, dict[int, list[str]]] = {}
+    for name in sorted(filter(is_gguf_model, names)):
+        sets.setdefault(_stem(name), {}).setdefault(part_count(Path(name)), []).append(name)
+    tags = {stem: quantisation_in(stem) for stem in sets}
+    count = Counter(tags.values())
+    models = {}
+    for stem, tag in tags.items():
+        _, files = min(sets[stem].items(), key=lambda each: (len(each[1]) != each[0], each[0]))
+        models[tag if tag is not None and count[tag] == 1 else _as_tag(stem)] = tuple(files)
+    return models
+
+
+def choose_gguf(
+    models: Mapping[str, Sequence[str]], wanted: str, repository: str, head_of: Callable[[str], bytes] = lambda _: b""
+) -> str:
+    """The tag of the model that ``wanted`` means: a tag or quantisation in any case, a file's name, or "" for the usual one.
+    ``head_of`` gives the first `HEAD_BYTES` of a file."""
+    fitting = _fitting(models, wanted)
+    if not fitting:
+        there = (
+            f"it has {', '.join(sorted(models))}"
+            if models
+            else f"it has no GGUF files; take {repository} alone, or look for {repository}-GGUF"
+        )
+        raise ModelNotFound(f"{repository} has no {wanted[:200]!r}: {there[:600]}")
+    return next((tag for tag in fitting if len(fitting) == 1 or _can_run(head_of(models[tag][0]))), fitting[0])
+
+
+def _fitting(models: Mapping[str, Sequence[str]], wanted: str) -> list[str]:
+    """The tags that ``wanted`` may mean, the best first."""
+    stems = {tag: _stem(models[tag][0]) for tag in sorted(models, key=lambda tag: (len(tag), tag))}
+    kinds = {tag: plain_quantisation(stem) or "" for tag, stem in stems.items()}
+    if not wanted:
+        return sorted(kinds, key=lambda tag: _rank(kinds[tag]))
+    name = (gguf_name(Path(wanted)) if wanted.lower().endswith(".gguf") else wanted).lower()
+    if same := [tag for tag in stems if tag.lower() == name]:
+        return same
+    named = [tag for tag, stem in stems.items() if name in (_as_tag(stem).lower(), PurePosixPath(stem).name.lower())]
+    if named or quantisation_in(wanted) != wanted.upper():
+        return named
+    exact = [tag for tag, stem in stems.items() if quantisation_in(stem) == wanted.upper()]
+    return exact or [tag for tag, kind in kinds.items() if kind == plain_quantisation(wanted)]
+
+
+def _rank(kind: str) -> tuple[int, int]:
+    best = (USUAL_QUANTISATION, *_NEXT_BEST)
+    if kind in best:
+        return 0, best.index(kind)
+    bits = re.search(rf"(?:Q|FP)([{_BITS}])", kind)
+    return (1, _BITS.index(bits[1])) if bits else (2, int(kind == "F32"))
+
+
+def _can_run(head: bytes) -> bool:
+    """False if these first bytes of a GGUF say that it is no model, or one of an unknown architecture, such as a draft."""
+
+    def text(key: bytes) -> str | None:
+        found = re.search(re.escape(key) + rb"\x08\0\0\0(.)\0{7}", head, re.DOTALL)  # a short string
+        return head[found.end() : found.end() + found[1][0]].decode(errors="replace") if found else None
+
+    return text(b"general.type") in (None, "model") and text(b"general.architecture") in (None, *ARCHITECTURES)
+
+
+def _stem(name: str) -> str:
+    return str(PurePosixPath(name).with_name(gguf_name(Path(name))))
+
+
+def _as_tag(stem: str) -> str:
+    return "".join(char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in stem)
