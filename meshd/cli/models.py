@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.table import Table
@@ -21,7 +21,7 @@ from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election import service
-from meshd.errors import LocalError, MeshdError, StateError
+from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.checkpoint import QSPEC_FILE
@@ -32,6 +32,9 @@ from meshd.models.names import ascii_name
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
+
+if TYPE_CHECKING:
+    from meshd.models.variant import Variant
 
 ModelsDir = Annotated[
     Path | None, typer.Option("--models-dir", metavar="DIR", help="The model store; default: that of the node.")
@@ -56,14 +59,24 @@ def pull(
         LayerRange | None,
         typer.Option("--layers", parser=_layers, metavar="A..B", help="Of a model that the room serves: only these."),
     ] = None,
+    *,
+    stored_as: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Store it under this name.")] = None,
+    chat_template: Annotated[
+        Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
+    ] = None,
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
     """Download a model, or import a folder or a .gguf file. An interrupted download continues."""
+    from meshd.models.variant import Variant
+
     store = background.store(state_dir(state), models_dir)
     try:
-        model = fetch(name, store, layers)
+        variant = Variant.of(stored_as, chat_template)
+        if variant is not None and layers is not None:
+            raise UsageError("--name and --chat-template need the whole model, so leave out --layers")
+        model = fetch(name, store, layers, variant=variant)
     except MeshdError as error:
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
@@ -156,8 +169,10 @@ def fetch(
     *,
     accept: Callable[[bool, int], None] | None = None,
     reuse: bool = False,
+    variant: Variant | None = None,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr."""
+    from meshd.inference.text.trial import try_chat
     from meshd.models.pull import pull as pull_into
 
     before = store.digests()
@@ -168,9 +183,26 @@ def fetch(
             if can_record(spec.dtype):
                 record(folder, progress=progress, draft=store.qspec_draft(spec.digest))
 
+        def try_out(folder: Path) -> None:
+            facts = try_chat(folder)
+            if facts.fault and variant is not None and variant.template is not None:
+                raise ModelRefused(f"--chat-template: {facts.fault}")
+            if facts.fault or facts.warning:
+                warn(f"chats will be refused: {facts.fault}" if facts.fault else facts.warning)
+
         quantised = ENGINES["llama"].installed
         model = pull_into(
-            name, store, progress, prove, warn=warn, quantised=quantised, layers=layers, accept=accept, reuse=reuse
+            name,
+            store,
+            progress,
+            prove,
+            warn=warn,
+            quantised=quantised,
+            layers=layers,
+            accept=accept,
+            reuse=reuse,
+            variant=variant,
+            try_out=try_out,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")

@@ -41,7 +41,7 @@ from meshd.models.gguf.keep import keep_gguf, lay_out
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
-from meshd.models.manifest import MANIFEST_FILE, read_manifest, write_manifest
+from meshd.models.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
 from meshd.models.sources import Source, fingerprint, recognise
@@ -54,6 +54,7 @@ from meshd.models.tokenizer_json import (
     library_vocabulary,
     tokenizer_fault,
 )
+from meshd.models.variant import Variant, share_files
 from meshd.vocabulary import LayerRange
 
 Record = Callable[[Path], None]
@@ -61,6 +62,9 @@ Record = Callable[[Path], None]
 
 Accept = Callable[[bool, int], None]
 """Called before weights are transferred, with whether they are a GGUF and their bytes. It raises to refuse them."""
+
+TryOut = Callable[[Path], None]
+"""Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them."""
 
 _LOCK_WAIT_S: Final = 6 * 3600.0
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}")
@@ -80,6 +84,8 @@ def pull(
     layers: LayerRange | None = None,
     accept: Accept | None = None,
     reuse: bool = False,
+    variant: Variant | None = None,
+    try_out: TryOut | None = None,
 ) -> StoredModel:
     """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, and repaired.
 
@@ -89,6 +95,14 @@ def pull(
     """
     source = replace(recognise(name, quantised=quantised, known=store.names()), endpoint=endpoint, quantised=quantised)
     tell, warn = progress or (lambda *_: None), warn or (lambda _: None)
+
+    def settle(folder: Path) -> None:
+        readable = _settle_small(folder, warn)
+        if variant is not None:
+            variant.apply(folder)
+        if try_out is not None and readable:
+            try_out(folder)
+
     with store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: tell("waiting", 0, 0)):
         store.sweep()  # leftovers of crashed pulls may occupy needed space
         receipt = store.receipt(fingerprint(source)) if source.local and reuse else None
@@ -101,10 +115,11 @@ def pull(
             lacking, held = held, None
             if repository is not None:
                 held = _completed(source, repository, store, lacking, layers=layers, tell=tell, warn=warn)
-        if held is None:
-            if accept is not None:
-                accept(source.kind == "gguf" or bool(source.tag), _weight_bytes(source, repository))
-            held = _whole(source, repository, store, record, tell=tell, warn=warn)
+        if held is None and accept is not None:
+            accept(source.kind == "gguf" or bool(source.tag), _weight_bytes(source, repository))
+        if held is None or variant is not None:
+            source = replace(source, name=variant.name) if variant is not None and variant.name else source
+            held = _whole(source, held or repository, store, record, tell=tell, warn=warn, settle=settle)
         elif record is not None and layers is None and not held.qspec.is_file():
             # The model was pulled when the device had no engine.
             tell("qspec", 0, 0)
@@ -138,18 +153,23 @@ def _weight_bytes(source: Source, repository: HubRepository | None) -> int:
 
 def _whole(
     source: Source,
-    repository: HubRepository | None,
+    origin: StoredModel | HubRepository | None,
     store: ModelStore,
     record: Record | None,
     *,
     tell: Progress,
     warn: Callable[[str], None],
+    settle: Callable[[Path], None],
 ) -> StoredModel:
-    """Pull the whole model from its source."""
+    """Pull the whole model from its source, or make it of a stored one's files."""
+    hashes: Mapping[str, str]
     with store.new_folder() as folder, disk_errors(store.root):
-        hashes = _fill(source, repository, store, folder, tell=tell, warn=warn)
-        if repository is not None:
-            source = replace(source, revision=repository.commit)
+        if isinstance(origin, StoredModel):
+            hashes, source = share_files(origin, folder), replace(source, revision=origin.manifest.revision)
+            settle(folder)
+        else:
+            hashes = _fill(source, origin, store, folder, tell=tell, settle=settle)
+            source = source if origin is None else replace(source, revision=origin.commit)
         _finish(source, folder, hashes, tell, record)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(_PACKAGED):
@@ -215,7 +235,7 @@ def _fill(
     folder: Path,
     *,
     tell: Progress,
-    warn: Callable[[str], None],
+    settle: Callable[[Path], None],
 ) -> Mapping[str, str]:
     """Put the model's files into ``folder``. Returns the tensors' hashes, if writing them gave these."""
 
@@ -224,14 +244,14 @@ def _fill(
         return False
 
     def begin() -> None:
-        _settle_small(folder, warn)
+        settle(folder)
 
     take = keep_gguf if source.quantised else convert_gguf
     hashes: Mapping[str, str] = {}
     if source.kind == "gguf":
         hashes = take(Path(source.place), folder, tell, reserve, begin)
     elif source.kind == "folder" or repository is None:
-        _copy_folder(Path(source.place), folder, tell, warn, store)
+        _copy_folder(Path(source.place), folder, tell, settle, store)
     elif source.tag and source.quantised:
         with store.new_folder() as scratch:
             found = open_hub_gguf(repository, source.tag, scratch)
@@ -305,10 +325,10 @@ def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source
     return model, source
 
 
-def _settle_small(folder: Path, warn: Callable[[str], None]) -> None:
-    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer, and warn if there is none."""
+def _settle_small(folder: Path, warn: Callable[[str], None]) -> bool:
+    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer. Warns and returns False without one."""
     _as_utf8(folder)
-    sentencepiece = folder / SENTENCEPIECE_FILE
+    sentencepiece, fault = folder / SENTENCEPIECE_FILE, None
     if library_vocabulary(folder) is not None:
         warn("only llama.cpp reads this model's vocabulary: devices without it will pass requests on to others")
     elif (fault := tokenizer_fault(folder)) is not None:
@@ -318,6 +338,7 @@ def _settle_small(folder: Path, warn: Callable[[str], None]) -> None:
             if not (folder / name).is_file():
                 (folder / name).write_text(json.dumps(text, ensure_ascii=False), encoding="utf-8")
     sentencepiece.unlink(missing_ok=True)
+    return fault is None
 
 
 def _settle_weights(folder: Path) -> None:
@@ -390,7 +411,7 @@ def _intact(
     return True
 
 
-def _copy_folder(source: Path, target: Path, tell: Progress, warn: Callable[[str], None], store: ModelStore) -> None:
+def _copy_folder(source: Path, target: Path, tell: Progress, settle: Callable[[Path], None], store: ModelStore) -> None:
     """Validate, then copy only the files that a model needs: no pickles, code or folders."""
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
@@ -407,7 +428,7 @@ def _copy_folder(source: Path, target: Path, tell: Progress, warn: Callable[[str
     for name in small:
         shutil.copyfile(source / name, target / name)
         done += (source / name).stat().st_size
-    _settle_small(target, warn)
+    settle(target)
     for name in weights:
         with (source / name).open("rb") as reading, (target / name).open("xb") as writing:
             while chunk := reading.read(_COPY_BYTES):
@@ -416,7 +437,7 @@ def _copy_folder(source: Path, target: Path, tell: Progress, warn: Callable[[str
                 tell("copy", done, total)
     _settle_weights(target)
     qspec = source / QSPEC_FILE
-    if qspec.is_file() and (source / MANIFEST_FILE).is_file():
+    if qspec.is_file() and (source / MANIFEST_FILE).is_file() and tokenizer_sha256(source) == tokenizer_sha256(target):
         shutil.copyfile(qspec, target / QSPEC_FILE)
 
 
