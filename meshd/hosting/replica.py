@@ -54,8 +54,16 @@ class NodeMemory:
 
     @property
     def free_bytes(self) -> int:
-        """What is not assigned to any model. Negative if a further tokenizer has taken what was."""
-        return self._budget_bytes - sum(replica.assigned_bytes for replica in self._replicas)
+        """What is not assigned to any model."""
+        return max(0, self._budget_bytes - self._assigned_bytes)
+
+    def size_bytes(self, replica: Replica) -> int:
+        """What a replica takes of the budget.
+
+        A further tokenizer may have taken memory that was assigned. Then all parts count for less, so that sizes and free bytes
+        still add up to the budget, and every node plans with the same numbers.
+        """
+        return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
 
     def spare_bytes(self, replica: Replica) -> int:
         """What the engines of the other replicas leave at this moment."""
@@ -70,6 +78,10 @@ class NodeMemory:
         for replica, kv_bytes in shares.items():
             replica.resize(kv_bytes)
         return shares
+
+    @property
+    def _assigned_bytes(self) -> int:
+        return sum(replica.assigned_bytes for replica in self._replicas)
 
     @property
     def _capacity_mb(self) -> int:

@@ -18,7 +18,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
 from meshd.election.elector import ReplicaState
-from meshd.election.layout import EMPTY, Layout, layout_of, working
+from meshd.election.layout import EMPTY, layout_of, working
 from meshd.election.outlook import Outlook
 from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hosting.host import ModelHost
@@ -203,10 +203,7 @@ class ResidencyService:
         if views != self._views:
             footprints = {each.host.digest: each.replica.footprint for each in residents}
             self._layout, self._views = layout_of(self._roster.directory, views, footprints), views
-        layout = self._layout
-        if me in layout.free_bytes:  # the advert cannot show an overdraft
-            layout = Layout(layout.models, layout.parts, {**layout.free_bytes, me: self._memory.free_bytes})
-        self._outlook.see(layout, now)
+        self._outlook.see(self._layout, now)
         goal = self._outlook.goal.of_node(me)
         for resident in residents:
             host, replica = resident.host, resident.replica
@@ -215,7 +212,7 @@ class ResidencyService:
                 replica.election.reconsider()
 
     def _show(self, residents: list[_Resident], now: float) -> None:
-        self.free_bytes = max(0, self._memory.free_bytes) if self.shares else None
+        self.free_bytes = self._memory.free_bytes if self.shares else None
         in_use = self._in_use(self._roster.directory)
         for resident in residents:
             host = resident.host
@@ -239,7 +236,7 @@ class ResidencyService:
             usage.keep_s,
             movable=movable,
             layers=layers,
-            size_bytes=replica.assigned_bytes if layers else 0,
+            size_bytes=self._memory.size_bytes(replica) if layers else 0,
             young=layers is not None and (protected or replica.state in (ReplicaState.LOADING, ReplicaState.MOVING)),
             idle=host.digest in self._outlook.idle and self._listened(host),
         )

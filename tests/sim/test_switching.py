@@ -1,8 +1,11 @@
 """Models that do not fit together, in a room of whole daemons. A layer takes 10 MB, and 75 MB hold six."""
 
+from unittest import mock
+
 import pytest
 import trio
 
+from meshd.election.budget import Footprint
 from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer
 from tests.sim.whole.models import SIZES, flag, story
@@ -79,14 +82,16 @@ async def test_a_model_in_steady_use_stays_while_two_others_alternate(script):
 
 @story
 async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(script):
-    devices = [script.add(60, models=(4,)) for _ in range(3)]
-    await script.until(lambda: script.room.replicas(4) == 3)
-    await script.answered(devices[0], 4)
-    for device in devices:
-        await administer(device, "load", model=flag(A))
-        list(device.daemon.hosts)[-1].usage.ask()
-    await script.until(lambda: script.room.replicas(A), 10.0)
-    assert not script.room.replicas(4)
+    """Its tokenizer leaves 45 MB of 80 for weights, so every device is overdrawn until the trial model has left."""
+    with mock.patch("meshd.hosting.replica.footprint_of", lambda local: Footprint(local.spec, 1, MB, 35 * MB)):
+        devices = [script.add(100, models=(7,)) for _ in range(3)]
+        await script.until(lambda: script.room.replicas(7) == 3)
+        await script.answered(devices[0], 7)
+        for device in devices:
+            await administer(device, "load", model=flag(A))
+            list(device.daemon.hosts)[-1].usage.ask()
+        await script.until(lambda: script.room.replicas(A), 10.0)
+    assert not script.room.replicas(7)
 
 
 @story
