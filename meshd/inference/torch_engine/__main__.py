@@ -63,7 +63,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
             *stage.warnings,
             *(() if arrays.layout else (messages.no_copies("torch keeps no plain keys and values"),)),
         ),
-        version=torch.__version__,
+        version=str(torch.__version__),
         build=config.gpu or torch.backends.cpu.get_cpu_capability(),
     )
 
