@@ -14,7 +14,7 @@ from meshd.models.spec import open_folder, read_spec
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import OPTIONS, worker_room
 
-TOKENS = 704  # of KV at the first stage
+TOKENS = 768  # of KV at the first stage
 
 
 def crowd(folder, spec):
