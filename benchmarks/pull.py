@@ -3,12 +3,13 @@
 The file has the shape of Llama 3.2 3B and random weights; it is written here and removed afterwards. ``copy`` is a pull without
 its qspec, against the two commands and a sync of the copy. ``qspec`` is the recording alone, in float32 and layer by layer,
 against one pass of the same prompts through the whole file as it is, both in seconds of processors: recording gives way to
-whatever else runs. ``PULL_LAYERS`` (28) makes a smaller one.
+whatever else runs. ``written`` is what both wrote, against the file's size. ``PULL_LAYERS`` (28) makes a smaller one.
 """
 
 from __future__ import annotations
 
 import os
+import resource
 import shutil
 import subprocess
 import tempfile
@@ -28,7 +29,7 @@ from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
 LAYERS = int(os.environ.get("PULL_LAYERS", "28"))
-NEEDED_BYTES = 8 << 30  # the file, its copy, the stored model and a widened layer
+NEEDED_BYTES = 6 << 30  # the file, its copy and the stored model
 
 
 def run() -> None:
@@ -45,6 +46,7 @@ def run() -> None:
         reference_s = sum(_seconds(lambda words=words: _run(words)) for words in commands)
         copy.unlink()
         store = ModelStore.under(Path(folder))
+        before_mb = _written_mb()
         pull_s = _seconds(lambda: pull(str(source), store, quantised=True))
         recorder.row(part="copy", mb=size_mb, pull_s=pull_s, commands_s=reference_s, ratio=pull_s / reference_s)
         (model,) = store.models()
@@ -54,6 +56,8 @@ def run() -> None:
         recorder.row(
             part="qspec", mb=size_mb, qspec_cpu_s=qspec_cpu_s, pass_cpu_s=pass_cpu_s, ratio=qspec_cpu_s / pass_cpu_s
         )
+        written_mb = _written_mb() - before_mb
+        recorder.row(part="written", mb=size_mb, written_mb=written_mb, ratio=written_mb / size_mb)
 
 
 def _seconds(act: Callable[[], object], clock: Callable[[], float] = time.perf_counter) -> float:
@@ -66,6 +70,12 @@ def _processor_s() -> float:
     """Of this process and its children that ended."""
     used = os.times()
     return used.user + used.system + used.children_user + used.children_system
+
+
+def _written_mb() -> float:
+    """By this process and its children that ended."""
+    blocks = sum(resource.getrusage(who).ru_oublock for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return 512 * blocks / MB
 
 
 def _run(words: list[str]) -> None:

@@ -78,7 +78,7 @@ def describe() -> str:
 
 class Model:
     """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``gpu``
-    names the GPU that gets all layers. ``progress`` receives 0..1."""
+    names the GPU that gets all layers. ``threads`` read and repack. ``progress`` receives 0..1."""
 
     def __init__(
         self,
@@ -86,6 +86,7 @@ class Model:
         *,
         repacked: bool = False,
         gpu: str = "",
+        threads: int = 1,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
@@ -99,7 +100,10 @@ class Model:
         options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
         options.use_extra_bufts = repacked
         with contextlib.ExitStack() as held:
-            self.handle = (_load_in_place if can_fill() else _load_a_copy)(piece, options, held, progress)
+            if can_fill():  # a GPU's backend takes tensors from one thread only
+                self.handle = _load_in_place(piece, options, held, 1 if gpu else threads, progress)
+            else:
+                self.handle = _load_a_copy(piece, options, held, progress)
             self._held = held.pop_all()
         self.width = int(lib.llama_model_n_embd(self.handle))
         self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
@@ -110,7 +114,7 @@ class Model:
 
 
 def _load_in_place(
-    piece: GgufSlice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]
+    piece: GgufSlice, options: Any, held: contextlib.ExitStack, threads: int, progress: Callable[[float], None]
 ) -> int:
     options.no_alloc, options.load_mode = True, _UNMAPPED
     weights = held.enter_context(contextlib.closing(ModelWeights(piece)))
@@ -118,7 +122,7 @@ def _load_in_place(
         handle = _load(path, options)
     held.callback(lib.llama_model_free, handle)
     with disk_errors(piece.folder):
-        weights.fill(handle, options, progress)
+        weights.fill(handle, options, threads, progress)
     return handle
 
 

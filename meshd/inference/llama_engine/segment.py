@@ -75,7 +75,9 @@ class Segment:
         self._rules = architecture_of(settings.metadata)
         self._blocks = layout_of(settings.metadata, layers).real
         piece = slice_of(folder, layers, widen=widen if settings.precise else None)
-        self._model = Model(piece, repacked=settings.repacked, gpu=settings.gpu, progress=progress)
+        self._model = Model(
+            piece, repacked=settings.repacked, gpu=settings.gpu, threads=settings.threads, progress=progress
+        )
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         metadata = settings.metadata
         shape = PoolShape(

@@ -45,7 +45,7 @@ Widen = Callable[[bytes, gguf.GGMLQuantizationType], Any]
 
 STAND_IN_TOKENS: Final = 32
 _ALIGNMENT: Final = 32
-_PIECE_BYTES: Final = 64 << 10  # widened, a piece still fits the processor's cache
+_PIECE_BYTES: Final = 256 << 10  # widened, a piece still fits the processor's cache
 _SMALLEST: Final = [gguf.GGMLQuantizationType[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 _SCALARS: Final = {

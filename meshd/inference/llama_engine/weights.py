@@ -3,7 +3,7 @@
 The library's loader reads only whole GGUF files. So it gets the slice's *outline*: the header, and a hole where the tensors would
 be. With ``no_alloc`` it builds the model from that and chooses each tensor's kind of memory, but reads nothing. `ModelWeights`
 then fills the tensors in. Those that the processor uses as they are point into the mapped files of the store, which all processes
-share. Those that are repacked or go to a GPU are copied one at a time, and their pages of the file are let go.
+share. Those that are repacked or go to a GPU are copied a few at a time, and their pages of the file are let go.
 
 This relies on two things that ``llama.h`` does not promise, and checks both: the model's list of tensors can be reached by its
 C++ name (`can_fill`; not on Windows), and the model keeps a copy of its parameters, in which ``no_alloc`` must be cleared before
@@ -18,7 +18,10 @@ import functools
 import mmap
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
@@ -85,26 +88,30 @@ class ModelWeights:
         if self._spills:
             ModelStore(piece.folder.parent).require_room(made)
 
-    def fill(self, model: int, options: Any, progress: Callable[[float], None]) -> None:
+    def fill(self, model: int, options: Any, threads: int, progress: Callable[[float], None]) -> None:
         """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
         tensors = sorted(self._tensors(model), key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
-        total, done = sum(self._part(tensor).size_bytes for tensor in tensors), 0
+        total, done, counting = sum(self._part(tensor).size_bytes for tensor in tensors), 0, threading.Lock()
 
         def advance(size: int) -> None:
             nonlocal done
-            done += size
-            progress(done / total)
+            with counting:
+                done += size
+                progress(done / total)
 
-        for kind, same in groupby(tensors, _kind):
-            for tensor, buffer, address in (
-                self._mapped(same, advance) if _is_host(kind) else self._allocated(kind, same)
-            ):
-                tensor.buffer = None  # the library's empty stand-in
-                place = function("backend_tensor_alloc", ctypes.c_int, _ADDRESS, _ADDRESS, _ADDRESS)
-                if place(buffer, ctypes.addressof(tensor), address):
-                    raise EngineFailed(f"llama.cpp does not take {tensor.name.decode()}")
-                if not _is_host(kind):
-                    self._copy(tensor, advance)
+        for path in {part.place[0] for part in self._parts.values() if part.place is not None}:
+            with path.open("rb") as file:
+                self._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        with ThreadPoolExecutor(threads) as pool:
+            for kind, group in groupby(tensors, _kind):
+                same = list(group)
+                if _is_host(kind):
+                    found = pool.map(partial(self._bytes, advance=advance), map(self._part, same))
+                    for tensor, data in zip(same, found, strict=True):
+                        self._point(tensor, data)
+                else:
+                    self._allocate(kind, same)
+                    list(pool.map(partial(self._copy, advance=advance), same))
         _parameters_in(model, options).no_alloc = False
 
     def close(self) -> None:
@@ -132,15 +139,11 @@ class ModelWeights:
 
     # --- tensors that are used as they are ----------------------------------------------------------------------------
 
-    def _mapped(
-        self, tensors: Iterator[GgmlTensor], advance: Callable[[int], None]
-    ) -> Iterator[tuple[GgmlTensor, int, int]]:
-        for tensor in tensors:
-            data = self._bytes(self._part(tensor), advance)
-            self._memory.append(data)
-            before = data.ctypes.data % mmap.PAGESIZE  # a buffer must be aligned
-            wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
-            yield tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data
+    def _point(self, tensor: GgmlTensor, data: Array) -> None:
+        self._memory.append(data)
+        before = data.ctypes.data % mmap.PAGESIZE  # a buffer must be aligned
+        wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
+        _place(tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data)
 
     def _bytes(self, part: Part, advance: Callable[[int], None]) -> Array:
         """A part in this process's memory: pages of the store, if it lies there as it is needed."""
@@ -151,7 +154,7 @@ class ModelWeights:
                 mmap.mmap(-1, size, access=mmap.ACCESS_COPY), np.uint8
             )  # takes no memory while only read
         if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
-            data = np.frombuffer(self._file(part.place[0]), np.uint8, size, part.place[1])
+            data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
             for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
                 advance(len(piece := data[at : at + _PIECE_BYTES]))
                 piece[:: mmap.PAGESIZE].max()
@@ -163,12 +166,6 @@ class ModelWeights:
             at += len(made)
             advance(len(made))
         return data
-
-    def _file(self, path: Path) -> mmap.mmap:
-        if path not in self._files:
-            with path.open("rb") as file:
-                self._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        return self._files[path]
 
     def _scratch(self, size: int) -> mmap.mmap:
         """Memory for a part that is made, such as a widened one. If the device has too little, a nameless file backs it."""
@@ -184,8 +181,8 @@ class ModelWeights:
 
     # --- tensors that are copied --------------------------------------------------------------------------------------
 
-    def _allocated(self, kind: int, tensors: Iterator[GgmlTensor]) -> Iterator[tuple[GgmlTensor, int, int]]:
-        """Places in as few buffers of that kind as it allows."""
+    def _allocate(self, kind: int, tensors: list[GgmlTensor]) -> None:
+        """Give them places in as few buffers of that kind as it allows."""
         alignment, most = (
             function(f"backend_buft_get_{what}", _SIZE, _ADDRESS)(kind) for what in ("alignment", "max_size")
         )
@@ -201,7 +198,7 @@ class ModelWeights:
             buffer = self._keep(allocate(kind, sum(size for _, size in group)))
             address = function("backend_buffer_get_base", _ADDRESS, _ADDRESS)(buffer)
             for tensor, size in group:
-                yield tensor, buffer, address
+                _place(tensor, buffer, address)
                 address += size
 
     def _copy(self, tensor: GgmlTensor, advance: Callable[[int], None]) -> None:
@@ -209,10 +206,9 @@ class ModelWeights:
         data = self._bytes(part, advance)
         put = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         put(ctypes.addressof(tensor), data.ctypes.data, 0, len(data))
-        if sys.platform != "win32" and part.place is not None and (file := self._files.get(part.place[0])):
-            file.madvise(
-                mmap.MADV_DONTNEED
-            )  # the system maps pages around those that are read, so let the whole file go
+        if sys.platform != "win32" and part.place is not None:
+            # The system maps pages around those that are read, so let the whole file go.
+            self._files[part.place[0]].madvise(mmap.MADV_DONTNEED)
 
     def _keep(self, buffer: int | None) -> int:
         if not buffer:
@@ -220,6 +216,13 @@ class ModelWeights:
         function("backend_buffer_set_usage", None, _ADDRESS, ctypes.c_int)(buffer, _WEIGHTS)
         self._buffers.append(buffer)
         return buffer
+
+
+def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:
+    tensor.buffer = None  # the library's empty stand-in
+    place = function("backend_tensor_alloc", ctypes.c_int, _ADDRESS, _ADDRESS, _ADDRESS)
+    if place(buffer, ctypes.addressof(tensor), address):
+        raise EngineFailed(f"llama.cpp does not take {tensor.name.decode()}")
 
 
 def _kind(tensor: GgmlTensor) -> int:

@@ -192,6 +192,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--draft", type=Path)
     given = parser.parse_args(arguments)
     system.lower_priority(_NICE)
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
     try:
         record(given.folder, given.out, _tell, given.draft)
     except MeshdError as error:
