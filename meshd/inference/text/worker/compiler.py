@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from meshd.inference.masks import byte_table, compile_grammar
@@ -10,11 +12,16 @@ from meshd.inference.text import messages
 from meshd.inference.text.worker.serve import Answerer, serve
 
 _MEMORY_BYTES: Final = 256 << 20
+_STACK_BYTES: Final = (
+    4 << 20
+)  # half of an engine's, so a grammar that is nested too deeply crashes here and never there
 
 
 def _load() -> Answerer:
-    byte_table()
-    return _answer
+    threading.stack_size(_STACK_BYTES)
+    thread = ThreadPoolExecutor(1)
+    thread.submit(byte_table).result()
+    return lambda request: thread.submit(_answer, request).result()
 
 
 def _answer(request: messages.TextRequest) -> messages.TextAnswer:
