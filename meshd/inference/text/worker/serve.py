@@ -23,6 +23,7 @@ from meshd.links.codec import unpack_untrusted
 
 IDLE_S: Final = 60.0
 _LOADING_BYTES: Final = 4 << 30
+_NICE: Final = 5  # seconds of one caller's work must not take a core from running answers
 
 Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
 
@@ -40,6 +41,8 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
         sock.sendall(messages.pack(_refusal(error)))
         return 1
     system.limit_memory(memory_bytes)
+    if temporary:
+        system.lower_priority(_NICE)
     sock.settimeout(IDLE_S if temporary else None)
     stream, began = sock.makefile("rb"), messages.pack(messages.Began())
     with contextlib.suppress(OSError):
