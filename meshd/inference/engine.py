@@ -17,6 +17,8 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.prefix_cache import Prefix, prompt_prefix
+from meshd.inference.schedule import Answers, Schedule
 from meshd.links.codec import (
     Amount,
     Count,
@@ -86,7 +88,7 @@ class Run(Packed, frozen=True):
 
     ``rows`` holds positions ``[start, start + n)``. ``emit`` trailing rows come back (0: only fill the state). The session is
     truncated at ``start`` first, so re-sending a step, a corrected token or a rejected draft is always safe.
-    ``prompt_len`` fixes the arithmetic: positions below it use block arithmetic, the others row arithmetic.
+    ``prompt_len`` and ``answers`` fix the arithmetic (`schedule.py`).
     ``reserve_tokens`` is how far the session may grow; it is granted with its first run or refused as Busy.
     ``sampling`` is given when the range ends the model: then choices come back instead of rows. The token drawn from row p is
     the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`
@@ -107,17 +109,22 @@ class Run(Packed, frozen=True):
     history: tuple[TokenId, ...] = ()
     constraint: Constraint | None = None
     targets: tuple[TokenId, ...] = ()
+    answers: Answers = ()
 
     def __post_init__(self) -> None:
         if self.emit > self.n:
             raise ValueError("emit: more than the run has rows")
+
+    @property
+    def schedule(self) -> Schedule:
+        return Schedule(self.prompt_len, self.answers)
 
 
 class Opening(Packed, frozen=True):
     """A prefix cache lookup: a session's prompt, sent before its rows.
 
     Every range gets ``ids`` (int32 little-endian): a middle range sees no ids in its rows and must not trust a peer's cache keys.
-    The cache is isolated per ``tenant``. ``reserve_tokens`` is as in the first run.
+    The cache is isolated per ``tenant``. ``reserve_tokens`` and ``answers`` are as in the first run.
     """
 
     KIND = "open"
@@ -127,10 +134,34 @@ class Opening(Packed, frozen=True):
     tenant: str
     ids: bytes
     reserve_tokens: Position
+    answers: Answers = ()
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
             raise ValueError("ids: not a whole number of int32")
+
+    def prefix(self, facts: tuple[str, ...], block: int) -> Prefix:
+        """What to look up. ``facts`` name the model and the arithmetic."""
+        return prompt_prefix((*facts, str(self.layers), self.tenant), self.ids, block, self.answers)
+
+
+class Computed(Struct, frozen=True):
+    """What an ended session's state was computed from. ``final`` has the number of positions in each range that hold ``ids``
+    (int32): later ones may hold drafts. Nothing is cached of a range that it leaves out."""
+
+    tenant: str = ""
+    ids: bytes = b""
+    prompt_len: Position = 0
+    answers: Answers = ()
+    final: tuple[tuple[LayerRange, Position], ...] = ()
+
+    def prefixes(self, facts: tuple[str, ...], block: int) -> dict[LayerRange, Prefix]:
+        """What to cache of each range. ``facts`` name the model and the arithmetic."""
+        schedule = Schedule(self.prompt_len, self.answers)
+        return {
+            layers: Prefix((*facts, str(layers), self.tenant), self.ids, schedule, block).computed(final)
+            for layers, final in self.final
+        }
 
 
 class Ran(Packed, frozen=True):
@@ -209,6 +240,11 @@ class Restore(Packed, frozen=True):
     running: bool = False
     move: bool = False
     foreign: bool = False  # computed in another arithmetic: it must not enter the prefix cache
+    answers: Answers = ()
+
+    @property
+    def schedule(self) -> Schedule:
+        return Schedule(self.prompt_len, self.answers)
 
 
 PairingKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -325,8 +361,9 @@ class Engine(Protocol):
         """
         ...
 
-    def drop(self, session: SessionId) -> None:
-        """Free all ranges of an ended session, except its cached prompt. Never blocks or fails."""
+    def drop(self, session: SessionId, computed: Computed | None = None) -> None:
+        """Free all ranges of an ended session. Cache what it has ``computed``, or else the prompt given to `open`. Never blocks
+        or fails."""
         ...
 
     def resize_kv(self, kv_bytes: int) -> None:

@@ -28,6 +28,7 @@ from meshd.inference.copy_store import CopyStore, StateRows
 from meshd.inference.engine import (
     BeginCopy,
     Choice,
+    Computed,
     Constraint,
     EngineHealth,
     EngineInfo,
@@ -43,7 +44,7 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.masks import Masks, byte_table
-from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, cache_budget, chain_of, usable_tokens
+from meshd.inference.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, cache_budget, usable_tokens
 from meshd.inference.scheduler import Rate
 from meshd.kv_budget import tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
@@ -231,7 +232,7 @@ class HashSessions:
         prefixes: PrefixCache[HashState] | None = None,
     ) -> None:
         self.prefixes: PrefixCache[HashState] = PrefixCache(kv_bytes, 3600.0) if prefixes is None else prefixes
-        self._prompts: dict[tuple[SessionId, LayerRange], PrefixKeys] = {}
+        self._prompts: dict[tuple[SessionId, LayerRange], Prefix] = {}
         self.stage = stage
         self.held = held
         self.kv_total_bytes = kv_bytes
@@ -260,10 +261,10 @@ class HashSessions:
         key = (opening.session, opening.layers)
         if key in self._states:
             return 0
-        chain = chain_of((self.stage.name, str(opening.layers), opening.tenant), opening.ids)
-        self._prompts[key] = chain
+        prefix = opening.prefix((self.stage.name,), BLOCK_TOKENS)
+        self._prompts[key] = prefix
         self.prefixes.expire(now)
-        found = self.prefixes.find(chain, now)
+        found = self.prefixes.find(prefix, now)
         if found is None:
             return 0
         kept, have = found[0], min(found[1], usable_tokens(opening.ids))
@@ -352,25 +353,25 @@ class HashSessions:
                 state.log += [bytes(rows.log[row * ROW_BYTES :][:ROW_BYTES]) for row in range(rows.n)]
         return end
 
-    def drop(self, session: SessionId) -> None:
-        """Free all ranges of an ended session and cache the computed part of its prompt."""
+    def drop(self, session: SessionId, computed: Computed | None = None) -> None:
+        """`Engine.drop`."""
         self._masks.drop(session)
+        prompts = {key[1]: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
+        kept = computed.prefixes((self.stage.name,), BLOCK_TOKENS) if computed else prompts
         for key in [key for key in self._states if key[0] == session]:
-            self._keep(key)
-        for key in [key for key in self._prompts if key[0] == session]:
-            del self._prompts[key]
+            self._keep(key, kept.get(key[1], Prefix()))
 
-    def _keep(self, key: tuple[SessionId, LayerRange]) -> None:
-        """Free one state and cache its part of the prompt."""
+    def _keep(self, key: tuple[SessionId, LayerRange], whole: Prefix) -> None:
+        """Free one state and cache what it has of ``whole``."""
         state, token_bytes = self._states[key], self._per_token_layer * len(key[1])
 
         def size_of(tokens: int) -> int:
             return tokens * token_bytes
 
-        chain = self.prefixes.fitting(self._prompts.get(key, PrefixKeys()).computed(len(state)), size_of)
+        prefix = self.prefixes.fitting(whole.computed(len(state)), size_of)
         self._forget(key)
-        if self.prefixes.wants(chain, size_of(chain.tokens), state.used_at):
-            self.prefixes.keep(chain, state.copy(chain.tokens), size_of(chain.tokens), state.used_at)
+        if self.prefixes.wants(prefix, size_of(prefix.tokens), state.used_at):
+            self.prefixes.keep(prefix, state.copy(prefix.tokens), size_of(prefix.tokens), state.used_at)
             self.prefixes.release(self._used_bytes + self.prefixes.used_bytes - self.kv_total_bytes)
 
     def resize(self, kv_bytes: int, cache_bytes: int) -> None:
@@ -589,12 +590,12 @@ class HashEngine:
         await trio.lowlevel.checkpoint()  # not earlier: that would revive a session dropped meanwhile
         return have
 
-    def drop(self, session: SessionId) -> None:
+    def drop(self, session: SessionId, computed: Computed | None = None) -> None:
         """Drop the session and its pending runs, which would otherwise recreate and leak it."""
         for job in (*self._waiting, *self._batch):
             if job.run.session == session:
                 job.finish(NeedRows(0))
-        self._sessions.drop(session)
+        self._sessions.drop(session, computed)
 
     def resize_kv(self, kv_bytes: int) -> None:
         self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))

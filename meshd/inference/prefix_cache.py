@@ -1,68 +1,70 @@
-"""Prefix cache: reuses the KV state of prompts that were computed before. Pure.
+"""Prefix cache: reuses the KV state of prompts and answers that were computed before. Pure.
 
-An entry holds one prompt's state and also serves each prefix of whole 32-position blocks. ``chain_of`` derives one key per block
-and one for the whole prompt. A key covers all earlier ids, the model digest, the range, the arithmetic and the tenant, so entries
-are never shared across these.
+An entry holds the state of one `Prefix`, and also serves any other up to where the two part. Its facts name the model digest, the
+range, the arithmetic and the tenant, so entries are never shared across these.
 
 A cached state equals a recomputed one bit for bit:
 
-* Only prompt positions are cached. Answer positions are computed row by row and round differently.
-* A full block does not depend on what follows it. A partial block is reused only for the identical prompt.
+* A position serves only a conversation that computes it with the same kernels (`schedule.py`).
+* A block is reused only as a whole, and an answer up to any token.
 * This assumes that upstream stages share one arithmetic. In a mixed room their residuals may differ in the last bits.
 
-Of prompts with the same whole blocks, only the newest is kept. A longer prompt replaces those it extends. Eviction is LRU, or
+A chat's next turn replaces the one before. Of prompts with the same whole blocks, only the newest is kept. Eviction is LRU, or
 after ``ttl_s`` unused. Independent of tensors, sessions and clocks: states are opaque. Units: bytes, tokens, seconds. Never
 raises.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Final, Generic, TypeVar
 
+from meshd.inference.schedule import ID_BYTES, Answers, Schedule, same_ids
+
 BLOCK_TOKENS: Final = 32  # the grid of block arithmetic
-ID_BYTES: Final = 4
+MAX_ENTRIES: Final = 1024  # a lookup compares with each
 
 Kept = TypeVar("Kept")
 
 
 @dataclass(frozen=True, slots=True)
-class PrefixKeys:
-    """The keys of a prompt of ``tokens``: one per block of it, the last of which need not be full."""
+class Prefix:
+    """The first ``ids`` (int32) of a conversation. ``facts`` are the tenant and all else that their state depends on."""
 
-    keys: tuple[bytes, ...] = ()
-    tokens: int = 0
+    facts: tuple[str, ...] = ()
+    ids: bytes = b""
+    schedule: Schedule = field(default_factory=Schedule)
     block: int = BLOCK_TOKENS
 
-    def tokens_at(self, index: int) -> int:
-        """Return the prefix length of key ``index``."""
-        return min((index + 1) * self.block, self.tokens)
+    @property
+    def tokens(self) -> int:
+        return len(self.ids) // ID_BYTES
 
-    def computed(self, tokens: int) -> PrefixKeys:
-        """The part of a prompt to keep when its first ``tokens`` positions were computed: all of it, or its whole blocks."""
+    def computed(self, tokens: int) -> Prefix:
+        """The part to keep when the first ``tokens`` positions were computed."""
         if tokens >= self.tokens:
             return self
-        blocks = tokens // self.block
-        return PrefixKeys(self.keys[:blocks], blocks * self.block, self.block)
+        return replace(self, ids=self.ids[: ID_BYTES * self.schedule.floor(tokens, self.block)])
 
-    @property
-    def full(self) -> tuple[bytes, ...]:
-        """The keys of whole blocks."""
-        return self.keys[: self.tokens // self.block]
+    def shared(self, other: Prefix) -> int:
+        """How many positions have the same state in both."""
+        same = same_ids(self.ids, other.ids) if self.facts == other.facts else 0
+        return same and self.schedule.shared(other.schedule, same, self.block)
+
+    def replaces(self, old: Prefix) -> bool:
+        """Whether ``old`` is no longer worth keeping beside this one."""
+        asked = old.schedule.prompt_len
+        if old.tokens <= asked:
+            return self.shared(old) >= (old.tokens - old.tokens % self.block or old.tokens)
+        continued = self.schedule.prompt_len > asked and self.facts == old.facts
+        return self.shared(old) >= (asked if continued else old.tokens)
 
 
-def chain_of(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS) -> PrefixKeys:
-    """Return the cache keys of ``ids`` (int32). ``facts`` are the tenant and all else that the rows depend on."""
-    digest = hashlib.sha256(repr(facts).encode())
-    keys = []
-    step = block * ID_BYTES
-    for at in range(0, len(ids), step):
-        digest.update(ids[at : at + step])
-        keys.append(digest.digest())
-    return PrefixKeys(tuple(keys), len(ids) // ID_BYTES, block)
+def prompt_prefix(facts: tuple[str, ...], ids: bytes, block: int = BLOCK_TOKENS, answers: Answers = ()) -> Prefix:
+    """The prefix that is the whole prompt ``ids``."""
+    return Prefix(facts, ids, Schedule(len(ids) // ID_BYTES, answers), block)
 
 
 def usable_tokens(ids: bytes) -> int:
@@ -80,23 +82,20 @@ def cache_budget(kv_bytes: int, asked_bytes: int | None, *, standby: bool) -> in
 
 @dataclass(slots=True)
 class _Entry(Generic[Kept]):
-    chain: PrefixKeys
     state: Kept
     size_bytes: int
     used_at: float
 
 
 class PrefixCache(Generic[Kept]):
-    """LRU cache of states by prompt. ``budget_bytes`` 0 disables it."""
+    """LRU cache of states by prefix. ``budget_bytes`` 0 disables it."""
 
     def __init__(self, budget_bytes: int, ttl_s: float) -> None:
         self.used_bytes = 0
         self.evicted = 0
         self._budget_bytes = budget_bytes
         self._ttl_s = ttl_s
-        self._entries: OrderedDict[bytes, _Entry[Kept]] = OrderedDict()  # by last key, in LRU order
-        self._holders: dict[bytes, dict[bytes, None]] = {}  # prefix key -> entries that contain it
-        self._full: dict[bytes, bytes] = {}  # the last whole block of an entry -> the entry
+        self._entries: OrderedDict[Prefix, _Entry[Kept]] = OrderedDict()  # in LRU order
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -118,47 +117,39 @@ class PrefixCache(Generic[Kept]):
         self.used_bytes = sum(entry.size_bytes for entry in self._entries.values())
         self.release(self.used_bytes - self._budget_bytes)
 
-    def find(self, chain: PrefixKeys, now: float) -> tuple[Kept, int] | None:
-        """Return the state with the longest prefix of ``chain``, and that prefix's length."""
-        for index in reversed(range(len(chain.keys))):
-            holders = self._holders.get(chain.keys[index])
-            if holders:
-                entry = self._use(next(reversed(holders)), now)
-                return entry.state, chain.tokens_at(index)
-        return None
+    def find(self, prefix: Prefix, now: float) -> tuple[Kept, int] | None:
+        """Return the state that has the most positions of ``prefix``, and their number."""
+        held = max(reversed(self._entries), key=prefix.shared, default=None)
+        if held is None or not (tokens := prefix.shared(held)):
+            return None
+        return self._use(held, now).state, tokens
 
     def holds(self, state: Kept) -> bool:
         """Whether a state that `find` returned is still here."""
         return any(entry.state is state for entry in self._entries.values())
 
-    def fitting(self, chain: PrefixKeys, size_of: Callable[[int], int]) -> PrefixKeys:
-        """Return the longest prefix of ``chain`` within the budget. ``size_of`` maps tokens to bytes."""
-        while chain.keys and (size_bytes := size_of(chain.tokens)) > self._budget_bytes:
-            chain = chain.computed(min(chain.tokens - 1, chain.tokens * self._budget_bytes // size_bytes))
-        return chain
+    def fitting(self, prefix: Prefix, size_of: Callable[[int], int]) -> Prefix:
+        """Return as much of ``prefix`` as the budget holds. ``size_of`` maps tokens to bytes."""
+        while prefix.ids and (size_bytes := size_of(prefix.tokens)) > self._budget_bytes:
+            prefix = prefix.computed(min(prefix.tokens - 1, prefix.tokens * self._budget_bytes // size_bytes))
+        return prefix
 
-    def wants(self, chain: PrefixKeys, size_bytes: int, now: float) -> bool:
-        """False if the prompt is already cached (which counts as a use) or can never fit."""
-        if not chain.keys or size_bytes > self._budget_bytes:
+    def wants(self, prefix: Prefix, size_bytes: int, now: float) -> bool:
+        """False if the prefix is already cached (which counts as a use) or can never fit."""
+        if not prefix.ids or size_bytes > self._budget_bytes:
             return False
-        holders = self._holders.get(chain.keys[-1])
-        if holders:
-            self._use(next(reversed(holders)), now)
-        return not holders
+        held = next((held for held in reversed(self._entries) if prefix.shared(held) == prefix.tokens), None)
+        if held is not None:
+            self._use(held, now)
+        return held is None
 
-    def keep(self, chain: PrefixKeys, state: Kept, size_bytes: int, now: float) -> None:
-        """Store a state that `wants` accepted. Evicts its own prefixes first, then others as needed."""
-        for key in chain.full:
-            if key in self._full:
-                self._remove(self._full[key])
-        self.release(self.used_bytes + size_bytes - self._budget_bytes)
-        last = chain.keys[-1]
-        self._entries[last] = _Entry(chain, state, size_bytes, now)
+    def keep(self, prefix: Prefix, state: Kept, size_bytes: int, now: float) -> None:
+        """Store a state that `wants` accepted. Evicts those that it replaces first, then others as needed."""
+        for old in [old for old in self._entries if prefix.replaces(old)]:
+            self._remove(old)
+        self.release(max(self.used_bytes + size_bytes - self._budget_bytes, len(self) >= MAX_ENTRIES))
+        self._entries[prefix] = _Entry(state, size_bytes, now)
         self.used_bytes += size_bytes
-        for key in chain.keys:
-            self._holders.setdefault(key, {})[last] = None
-        if chain.full:
-            self._full[chain.full[-1]] = last
 
     def release(self, size_bytes: int) -> int:
         """Evict at least ``size_bytes`` if possible; return the bytes freed."""
@@ -176,19 +167,11 @@ class PrefixCache(Generic[Kept]):
                 return
             self._remove(key)
 
-    def _use(self, key: bytes, now: float) -> _Entry[Kept]:
+    def _use(self, key: Prefix, now: float) -> _Entry[Kept]:
         entry = self._entries[key]
         entry.used_at = now
         self._entries.move_to_end(key)
         return entry
 
-    def _remove(self, last: bytes) -> None:
-        entry = self._entries.pop(last)
-        self.used_bytes -= entry.size_bytes
-        if entry.chain.full:
-            del self._full[entry.chain.full[-1]]
-        for key in entry.chain.keys:
-            holders = self._holders[key]
-            del holders[last]
-            if not holders:
-                del self._holders[key]
+    def _remove(self, key: Prefix) -> None:
+        self.used_bytes -= self._entries.pop(key).size_bytes

@@ -9,6 +9,7 @@ Rules:
   a step over one.
 * Long runs (prompts, replays) are cut into chunks and share a budget of rows per tick, so a decoder waits for at most one chunk.
   Faster decode steps get smaller chunks. Long runs get that budget in *every* tick, so decoders never starve them either.
+* A slice lies within one turn of its conversation (`schedule.py`).
 * Within each kind the least recently served session goes first.
 * Runs of one session keep their order, one slice of one run per tick. A newer run does not overtake an older one: each truncates
   its session at its own start, so doing both is correct.
@@ -19,8 +20,9 @@ contiguous, in order, and end with its last row. Units: rows (one position of on
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Collection, Hashable
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
@@ -79,7 +81,14 @@ class _Waiting(Generic[Tag]):
     n: int
     emit: int
     size_bytes: int
+    turn_ends: Sequence[int]
     done: int = 0
+
+    @property
+    def left_in_turn(self) -> int:
+        at = self.start + self.done
+        turn = bisect_right(self.turn_ends, at)
+        return min(self.left, self.turn_ends[turn] - at) if turn < len(self.turn_ends) else self.left
 
     @property
     def left(self) -> int:
@@ -99,8 +108,19 @@ class Batcher(Generic[Tag]):
     def __len__(self) -> int:
         return len(self._owner)
 
-    def offer(self, tag: Tag, session: Hashable, *, start: int, n: int, emit: int, size_bytes: int = 0) -> None:
-        """Queue a run of ``n`` rows that begins at position ``start`` (0 rows: only its turn). Raises Busy when full."""
+    def offer(
+        self,
+        tag: Tag,
+        session: Hashable,
+        *,
+        start: int,
+        n: int,
+        emit: int,
+        size_bytes: int = 0,
+        turn_ends: Sequence[int] = (),
+    ) -> None:
+        """Queue a run of ``n`` rows that begins at position ``start`` (0 rows: it only waits its time). No slice crosses one
+        of ``turn_ends``. Raises Busy when full."""
         if tag in self._owner:
             raise ValueError(f"{tag!r} is queued already")
         if not 0 <= emit <= n:
@@ -111,7 +131,7 @@ class Batcher(Generic[Tag]):
             raise Busy(f"{self._bytes >> 20} MB of rows wait for this stage already")
         self._owner[tag] = session
         self._bytes += size_bytes
-        self._sessions.setdefault(session, deque()).append(_Waiting(tag, start, n, emit, size_bytes))
+        self._sessions.setdefault(session, deque()).append(_Waiting(tag, start, n, emit, size_bytes, turn_ends))
 
     def remove(self, tag: Tag) -> bool:
         """Forget a run (cancelled, or failed in a slice). False when it is not queued."""
@@ -146,7 +166,7 @@ class Batcher(Generic[Tag]):
         places = self.limits.max_batch - (1 if long else 0)
         if decoding is not None:
             places = min(places, decoding)
-        slices = [self._advance(session, run, run.left) for session, run in short[:places]]
+        slices = [self._advance(session, run, run.left_in_turn) for session, run in short[:places]]
         budget = most
         for session, run in long[: self.limits.max_batch - len(slices)]:
             rows = self._chunk(run, budget, whole=budget == most)
@@ -157,8 +177,8 @@ class Batcher(Generic[Tag]):
         return slices
 
     def _chunk(self, run: _Waiting[Tag], budget: int, *, whole: bool) -> int:
-        rows = min(run.left, budget)
-        if rows == run.left:
+        rows = min(run.left_in_turn, budget)
+        if rows == run.left_in_turn:
             return rows
         end = run.start + run.done + rows
         on_grid = rows - end % self.limits.block_rows

@@ -79,7 +79,7 @@ class StageEngine:
     async def open(self, opening: Opening) -> int:
         return 0
 
-    def drop(self, session: SessionId) -> None:
+    def drop(self, session: SessionId, computed=None) -> None:
         self._sessions.pop(session, None)
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:

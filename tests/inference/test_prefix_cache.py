@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from meshd.inference.prefix_cache import BLOCK_TOKENS, PrefixCache, PrefixKeys, chain_of, usable_tokens
+from meshd.inference.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, prompt_prefix, usable_tokens
 
 FACTS = ("digest", "arith", "0..4", "tenant")
 
@@ -18,9 +18,9 @@ def pack(ids: list[int]) -> bytes:
     return struct.pack(f"<{len(ids)}i", *ids)
 
 
-def chain(*blocks: int, tail: tuple[int, ...] = (), facts: tuple[str, ...] = FACTS) -> PrefixKeys:
+def chain(*blocks: int, tail: tuple[int, ...] = (), facts: tuple[str, ...] = FACTS) -> Prefix:
     """Each number is a block of 32 such ids; ``tail`` are ids that do not fill one."""
-    return chain_of(facts, pack([*(block for block in blocks for _ in range(BLOCK_TOKENS)), *tail]))
+    return prompt_prefix(facts, pack([*(block for block in blocks for _ in range(BLOCK_TOKENS)), *tail]))
 
 
 def cache_of(budget: int = 100, ttl_s: float = 10.0) -> PrefixCache[str]:
@@ -103,7 +103,7 @@ def test_what_was_used_longest_ago_goes_first_and_age_ends_all() -> None:
 def test_off_keeps_nothing() -> None:
     assert not cache_of(budget=0).wants(chain(1), 1, 0.0)
     assert not cache_of(budget=10).wants(chain(1), 11, 0.0)
-    assert not cache_of().wants(PrefixKeys(), 1, 0.0)
+    assert not cache_of().wants(Prefix(), 1, 0.0)
 
 
 @given(st.integers(0, 120))
@@ -167,8 +167,6 @@ class Machine(RuleBasedStateMachine):
     def bounded(self) -> None:
         assert 0 <= self.cache.used_bytes <= 60
         assert (self.cache.used_bytes == 0) == (len(self.cache) == 0)
-        assert not self.cache._holders or len(self.cache)
-        assert len(self.cache._full) <= len(self.cache)
 
 
 TestMachine = Machine.TestCase

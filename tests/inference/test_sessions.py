@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import PrefixCache, PrefixKeys, chain_of
+from meshd.inference.prefix_cache import Prefix, PrefixCache, prompt_prefix
 from meshd.inference.worker.sessions import GROW_TOKENS, IDLE_S, SILENT_S, LastRow, Sessions, WorkerSession
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -196,8 +196,8 @@ def kept_table(budget: int, prefix_budget: int) -> Sessions[FakeState]:
     return Sessions(budget, new=lambda layers: FakeState(len(layers)), prefixes=PrefixCache(prefix_budget, ttl_s=100.0))
 
 
-def prompt_of(blocks: int) -> PrefixKeys:
-    return chain_of(("d",), bytes(4 * 32 * blocks))
+def prompt_of(blocks: int) -> Prefix:
+    return prompt_prefix(("d",), bytes(4 * 32 * blocks))
 
 
 def begin(sessions: Sessions[FakeState], name: str, blocks: int, now: float) -> int:
@@ -329,7 +329,7 @@ def test_a_session_grows_into_the_last_tokens_of_the_budget() -> None:
 
 
 def test_a_conversation_that_fills_the_memory_is_cached_and_reused_without_a_second_copy() -> None:
-    sessions, chain = cached_table(100), chain_of(("m",), bytes(4 * 96))
+    sessions, chain = cached_table(100), prompt_prefix(("m",), bytes(4 * 96))
     sessions.begin(SessionId("a"), WHOLE, chain, most=95, tokens=96, now=0.0)
     state = run(sessions, "a", 0, 96, 0.0).state
     sessions.drop(SessionId("a"))
@@ -341,7 +341,7 @@ def test_a_conversation_that_fills_the_memory_is_cached_and_reused_without_a_sec
 def test_a_smaller_budget_or_dearer_states_evict_the_cache_and_no_session() -> None:
     for shrink in (True, False):
         sessions = cached_table(100)
-        sessions.begin(SessionId("a"), WHOLE, chain_of(("m",), bytes(4 * 32)), most=31, tokens=32, now=0.0)
+        sessions.begin(SessionId("a"), WHOLE, prompt_prefix(("m",), bytes(4 * 32)), most=31, tokens=32, now=0.0)
         run(sessions, "a", 0, 32, 0.0)
         sessions.drop(SessionId("a"))
         running = run(sessions, "b", 0, 40, 0.0)

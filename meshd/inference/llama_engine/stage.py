@@ -1,9 +1,9 @@
 """Sessions and steps over layers of a GGUF model: implements `worker.stage.Stage`.
 
 Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
-row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start (the last may be shorter).
+row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start and cut by answers.
 Decode rows are batched, but get the single-row kernels (`matmul.py`). If steps align with blocks, a row's result
-depends only on its session's tokens and ``prompt_len``, not on batching or replay. See also `pool.py`.
+depends only on its session's tokens and schedule, not on batching or replay. See also `pool.py`.
 
 Routes may need a part of the layers: a node with 0..30 may replace one with 15..30. On the processor the others are left out of
 the pass. A GPU and recurrent layers cannot do that, so there the layers are held as segments, cut at the boundaries of other
@@ -279,8 +279,8 @@ class LlamaStage:
             item.state.truncate(item.start)
             if item.state.have < item.start:
                 raise NeedRows(item.state.have)
-            if item.start < item.prompt_len:
-                self._reserve(layers, item.prompt_len, item.start)
+            if item.start < item.whole_prompt_len:
+                self._reserve(layers, item.whole_prompt_len, item.start)
         logits = logits and layers.end == self.num_layers
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
         try:

@@ -3,7 +3,7 @@
 Handles tensors, session states and steps, but not sockets, queues, sampling or budgets. Single-threaded. A session and its state
 belong to one sub-range of the held layers.
 
-With deterministic arithmetic (see `determinism`), a row's result depends only on the session's tokens and ``prompt_len``, not on
+With deterministic arithmetic (see `determinism`), a row's result depends only on the session's tokens and schedule, not on
 chunking, batching or replay. Errors: `ModelRefused` at construction; `NeedRows` and `RangeNotHeld` before a step computes.
 """
 
@@ -270,7 +270,7 @@ class TorchStage:
     def _begin_anew(self, item: Item) -> None:
         """Drop a session whose LongRoPE set changes in this step, if the architecture cannot mix keys of both sets."""
         limit, state = self._passes.begins_anew_at, item.state
-        if limit is None or not isinstance(state, SingleState) or max(item.prompt_len, state.counts_as) > limit:
+        if limit is None or not isinstance(state, SingleState) or max(item.whole_prompt_len, state.counts_as) > limit:
             return
         if item.start + item.n > limit:
             state.forget()
@@ -291,7 +291,7 @@ class TorchStage:
 
     def _one(self, layers: LayerRange, item: Item, cache: StageCache, head: bool) -> torch.Tensor:
         counts_as = item.state.counts_as if isinstance(item.state, SingleState) else 0
-        self._passes.count_as(max(item.prompt_len, counts_as))
+        self._passes.count_as(max(item.whole_prompt_len, counts_as))
         quiet = item.n - item.emit
         if not head:
             residual = self._single_residual(layers, item.start, item.rows, cache)

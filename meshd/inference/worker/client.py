@@ -27,6 +27,7 @@ from meshd.inference.engine import (
     BeginCopy,
     Borrow,
     Borrowed,
+    Computed,
     EngineHealth,
     EngineInfo,
     Export,
@@ -287,9 +288,9 @@ class WorkerEngine:
     def end_borrow(self) -> None:
         self._notify(messages.EndBorrow())
 
-    def drop(self, session: SessionId) -> None:
+    def drop(self, session: SessionId, computed: Computed | None = None) -> None:
         """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""
-        self._notify(messages.DropSession(session))
+        self._notify(messages.DropSession(session, computed))
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
         self._notify(messages.EndCopy(session, keep))

@@ -113,8 +113,8 @@ class WorkerCopies:
             return min(end, source.state.have) if source else copy.reach(ask.layers, start, end) if copy else 0
 
         end = reach(ask.end)
-        if end < ask.prompt_len and not self._stage.splits_blocks:  # the rest of a block would round differently
-            end = reach(end - end % self._stage.block_rows)
+        if not self._stage.splits_blocks:  # the rest of a block would round differently
+            end = reach(ask.schedule.floor(end, self._stage.block_rows))
         if end <= start:
             return 0
         if ask.foreign:

@@ -47,7 +47,7 @@ from meshd.inference.engine import (
     most_rows,
 )
 from meshd.inference.masks import Masks, MaskVocabulary
-from meshd.inference.prefix_cache import PrefixCache, cache_budget, chain_of, usable_tokens
+from meshd.inference.prefix_cache import PrefixCache, cache_budget, usable_tokens
 from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
@@ -262,7 +262,15 @@ class Loop:
             self._put_out(running, known, run.start + 1)
             self._answer(call.number, running)
             return
-        self._batcher.offer(call.number, run.session, start=run.start, n=run.n, emit=run.emit, size_bytes=len(run.rows))
+        self._batcher.offer(
+            call.number,
+            run.session,
+            start=run.start,
+            n=run.n,
+            emit=run.emit,
+            size_bytes=len(run.rows),
+            turn_ends=[end for _, end in run.answers],
+        )
         self._runs[call.number] = running
         if run.n <= self._batcher.limits.short_rows:
             self._window.arrived(run.session, call.arrived)
@@ -296,26 +304,26 @@ class Loop:
     def _open(self, call: WorkerCall) -> None:
         opening = Opening.read_untrusted(call.message)
         self._check_held(opening.layers)
-        facts = (*self._facts, str(opening.layers), opening.tenant)
-        chain = chain_of(facts, opening.ids, self._stage.block_rows)
+        prefix, most = opening.prefix(self._facts, self._stage.block_rows), usable_tokens(opening.ids)
         if not self._stage.splits_blocks:  # the last row must be computed, and so must its whole block
-            chain = chain.computed(usable_tokens(opening.ids))
+            most = prefix.computed(most).tokens
         have = self._sessions.begin(
             opening.session,
             opening.layers,
-            chain,
-            most=usable_tokens(opening.ids),
+            prefix,
+            most=most,
             tokens=opening.reserve_tokens,
             now=self._clock(),
         )
         self._answers.reply(call.number, messages.Positions(have).message())
 
     def _drop(self, call: WorkerCall) -> None:
-        session = messages.DropSession.read_untrusted(call.message).session
+        ask = messages.DropSession.read_untrusted(call.message)
+        session, computed = ask.session, ask.computed
         for number in self._batcher.of_session(session):
             self._fail(number, NeedRows(0))
         self._void_ahead()
-        self._sessions.drop(session)
+        self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
         self._masks.drop(session)
         self._answers.reply(call.number)
 
@@ -449,7 +457,7 @@ class Loop:
         tokens = 0
         with self._answers.corked():
             for (piece, item), output in zip(ready, outputs, strict=True):
-                tokens += max(0, item.start + item.n - max(item.start, item.prompt_len))
+                tokens += max(0, item.start + item.n - max(item.start, item.whole_prompt_len))
                 try:
                     self._emit(piece, output, began, took_ms, len(ready))
                 except Exception as error:  # noqa: BLE001  # as in _accept
@@ -470,7 +478,9 @@ class Loop:
             now=self._clock(),
         )
         rows = running.rows[piece.first : piece.first + piece.n]
-        return Item(session.state, start, piece.n, piece.emit, run.prompt_len, rows)
+        return Item(
+            session.state, start, piece.n, piece.emit, run.schedule.turn_prompt_len(start), rows, run.prompt_len
+        )
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from meshd.inference.engine import Borrow, Lend, SessionName
+from meshd.inference.engine import Borrow, Computed, Lend, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.vocabulary import LayerRange
 
@@ -92,6 +92,7 @@ class DropSession(Packed, frozen=True):
     KIND = "drop"
 
     session: SessionName
+    computed: Computed | None = None
 
 
 class ResizeKv(Packed, frozen=True):

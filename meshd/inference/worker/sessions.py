@@ -8,8 +8,9 @@ Rules:
   raises Busy ("full" for growth); the chain then decides which session gives way (`chain/hops.py`).
 * When space is needed, sessions idle for `IDLE_S` are evicted in LRU order. This costs only time: the next step gets NeedRows,
   and the rows are re-sent.
-* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches the prompt given to `begin` (`prefix_cache`), and
-  later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a retry resumes there.
+* A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches a chat's prompt and answer, or else the prompt
+  given to `begin` (`prefix_cache`), and later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a
+  retry resumes there.
 * The prefix cache uses only spare memory. It is evicted before any session is evicted or refused.
 * A complete prompt is cached with its last output. A repeat (a retry, another seed) with the same row computes nothing.
 * A session has one state for each range: a node may be two hops of a route. A run of overlapping layers replaces a state.
@@ -22,13 +23,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import PrefixCache, PrefixKeys
+from meshd.inference.prefix_cache import Prefix, PrefixCache
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -88,10 +89,11 @@ class LastRow:
 
 @dataclass(frozen=True, slots=True)
 class Prompt(Generic[StateT]):
-    """A prefix cache entry."""
+    """A prefix cache entry. ``last`` is of the position before ``prompt_len``."""
 
     state: StateT
     last: LastRow | None
+    prompt_len: int
 
 
 @dataclass(slots=True)
@@ -122,7 +124,7 @@ class Sessions(Generic[StateT]):
         prefixes: PrefixCache[Prompt[StateT]] | None = None,
     ) -> None:
         self.prefixes: PrefixCache[Prompt[StateT]] = PrefixCache(0, 0.0) if prefixes is None else prefixes
-        self._prompts: OrderedDict[_Key, PrefixKeys] = OrderedDict()
+        self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
         self.budget_bytes = budget_bytes
         self.used_bytes = 0
         self.evicted = 0
@@ -137,7 +139,7 @@ class Sessions(Generic[StateT]):
         return self._table.get((session, layers))
 
     def begin(
-        self, session: SessionId, layers: LayerRange, chain: PrefixKeys, *, most: int, tokens: int, now: float
+        self, session: SessionId, layers: LayerRange, prefix: Prefix, *, most: int, tokens: int, now: float
     ) -> int:
         """Start a session from the prefix cache; return the positions reused, at most ``most``.
 
@@ -145,10 +147,10 @@ class Sessions(Generic[StateT]):
         """
         if (session, layers) in self._table:
             return 0
-        self._prompts[session, layers] = chain
+        self._prompts[session, layers] = prefix
         while len(self._prompts) > MAX_PROMPTS:
             self._prompts.popitem(last=False)
-        found = self.prefixes.find(chain, now)
+        found = self.prefixes.find(prefix, now)
         if found is None:
             return 0
         kept, have = found
@@ -163,21 +165,21 @@ class Sessions(Generic[StateT]):
         except Busy:
             self._forget((session, layers))
             return 0
-        made.last = kept.last if have == chain.tokens else None
+        made.last = kept.last if have == prefix.tokens == kept.prompt_len else None
         self.touch(session, layers, now)
         return min(have, most)
 
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
         """Return the cached output of ``position``, if that is the prompt's last and is computed."""
-        found, chain = self.get(session, layers), self._prompts.get((session, layers))
-        if found is None or chain is None or not position + 1 == chain.tokens <= found.state.have:
+        found, prefix = self.get(session, layers), self._prompts.get((session, layers))
+        if found is None or prefix is None or not position + 1 == prefix.tokens <= found.state.have:
             return None
         return found.last
 
     def remember(self, session: SessionId, layers: LayerRange, position: int, last: Callable[[], LastRow]) -> None:
         """Store ``last()`` if the computed ``position`` ends a prompt that will be cached."""
-        found, chain = self.get(session, layers), self._prompts.get((session, layers))
-        if found is not None and chain is not None and position + 1 == chain.tokens and self.prefixes.keeps:
+        found, prefix = self.get(session, layers), self._prompts.get((session, layers))
+        if found is not None and prefix is not None and position + 1 == prefix.tokens and self.prefixes.keeps:
             found.last = last()
 
     def open(
@@ -217,16 +219,16 @@ class Sessions(Generic[StateT]):
         self._table.move_to_end((session, layers))
         self._charge(found, max(found.charge_bytes, found.nbytes))
 
-    def drop(self, session: SessionId) -> bool:
-        """Free an ended session and cache the computed part of its prompt. False if it is unknown."""
-        prompts = {key: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
+    def drop(self, session: SessionId, computed: Mapping[LayerRange, Prefix] | None = None) -> bool:
+        """Free an ended session and cache what it has ``computed``, or else of its prompt. False if it is unknown."""
+        prompts = {key[1]: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
         ended = {key: found for key, found in self._table.items() if key[0] == session}
         for key, found in ended.items():
             self._forget(key)
-            prompt = prompts.get(key, PrefixKeys())
-            chain = self.prefixes.fitting(prompt.computed(found.state.have), self._new(found.layers).bytes_for)
+            whole = (prompts if computed is None else computed).get(found.layers, Prefix())
+            prefix = self.prefixes.fitting(whole.computed(found.state.have), self._new(found.layers).bytes_for)
             with suppress(Busy):
-                self._keep(found, chain, found.last if chain is prompt else None)
+                self._keep(found, prefix, found.last if prefix.tokens >= prefix.schedule.prompt_len else None)
         return bool(ended)
 
     def rename(self, old: SessionId, new: SessionId, layers: LayerRange) -> None:
@@ -261,19 +263,21 @@ class Sessions(Generic[StateT]):
         if found is not None:
             self.used_bytes -= found.charge_bytes
 
-    def _keep(self, ended: WorkerSession[StateT], chain: PrefixKeys, last: LastRow | None) -> None:
+    def _keep(self, ended: WorkerSession[StateT], prefix: Prefix, last: LastRow | None) -> None:
         """Cache a copy, because the session's own buffers are sized for its longest possible answer. Without room for both at
         once, the state itself is cached."""
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
-        if self.prefixes.wants(chain, state.bytes_for(chain.tokens) + more_bytes, ended.last_used):
-            if self.used_bytes + ended.charge_bytes + state.bytes_for(chain.tokens) <= self.budget_bytes:
-                self.prefixes.release(ended.charge_bytes + state.bytes_for(chain.tokens) - self.spare_bytes)
-                state.copy_from(ended.state, chain.tokens)
+        if self.prefixes.wants(prefix, state.bytes_for(prefix.tokens) + more_bytes, ended.last_used):
+            if self.used_bytes + ended.charge_bytes + state.bytes_for(prefix.tokens) <= self.budget_bytes:
+                self.prefixes.release(ended.charge_bytes + state.bytes_for(prefix.tokens) - self.spare_bytes)
+                state.copy_from(ended.state, prefix.tokens)
             else:
                 state = ended.state
-                state.truncate(chain.tokens)
-            self.prefixes.keep(chain, Prompt(state, last), state.nbytes + more_bytes, ended.last_used)
+                state.truncate(prefix.tokens)
+            self.prefixes.keep(
+                prefix, Prompt(state, last, prefix.schedule.prompt_len), state.nbytes + more_bytes, ended.last_used
+            )
             self.prefixes.release(-self.spare_bytes)
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:

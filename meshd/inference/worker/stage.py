@@ -19,7 +19,8 @@ class Item:
     """Positions ``[start, start + n)`` of one session; the last ``emit`` rows come back.
 
     ``rows`` are int64 ids ``[n]`` where the step starts the model, else residuals ``[n, hidden]``. ``prompt_len`` fixes the
-    arithmetic: positions below it are computed in blocks, the others row by row.
+    arithmetic: positions below it are computed in blocks, the others row by row. An item lies within one turn of its
+    conversation (`schedule.py`), so a longer prompt may be ``expected``.
     """
 
     state: Any  # the stage's own kind
@@ -28,6 +29,12 @@ class Item:
     emit: int
     prompt_len: int
     rows: Any  # arrays from the loop, tensors inside of the torch stage
+    expected: int = 0
+
+    @property
+    def whole_prompt_len(self) -> int:
+        """The length of the request's prompt, with all its turns."""
+        return max(self.prompt_len, self.expected)
 
     def split(self) -> tuple[Item | None, Item | None]:
         """Split into prompt and answer rows; None for an empty part."""

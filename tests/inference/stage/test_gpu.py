@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from meshd.device import Gpu
 from meshd.errors import Busy, DoesNotFit, ModelRefused
 from meshd.inference.engine import Export, Exported
-from meshd.inference.prefix_cache import PrefixCache, chain_of
+from meshd.inference.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.torch_engine import devices, gpu_stage
 from meshd.inference.torch_engine.arrays import ArrayStage
 from meshd.inference.torch_engine.gpu_stage import GpuStage, in_passes
@@ -155,7 +155,7 @@ def test_a_processors_copy_passes_through_unchanged(llama, gpu):
 
 def test_a_full_gpu_is_busy_and_damages_nothing(llama, fake, monkeypatch):
     worker = Worker(ArrayStage(GpuStage(llama, FRONT, fake)))
-    sessions, keys = worker.sessions, chain_of((), IDS[:PROMPT].astype("<i4").tobytes(), 32)
+    sessions, keys = worker.sessions, prompt_prefix((), IDS[:PROMPT].astype("<i4").tobytes(), 32)
     sessions.prefixes = PrefixCache(MB, 60.0)
 
     def begin(session):
