@@ -201,10 +201,13 @@ class Replica:
             surroundings=lambda: Surroundings(self._layout, self._memory.spare_bytes(self), self._busy()),
         )
         self.election.changed.subscribe(self._show)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.supervisor.run)
-            nursery.start_soon(self._announce_kv)
-            await self.election.run()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.supervisor.run)
+                nursery.start_soon(self._announce_kv)
+                await self.election.run()
+        finally:
+            self._served.engine = None  # the supervisor has closed it, and its memory goes to the other models now
 
     async def _announce_kv(self) -> None:
         """A worker reports how many tokens it holds some time after `resize`."""
