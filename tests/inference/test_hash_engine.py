@@ -175,7 +175,7 @@ def test_the_candidates_are_those_of_the_real_sampler() -> None:
     temperatures, top_ks = (1e-9, 0.1, 1.0, 10.0), (0, 1, 2, 17, 95, 120)
     for limits in product(temperatures, top_ks, (0.0, 0.05, 0.33, 0.77, 0.999, 1.0), (0.0, 0.05, 0.33, 0.9, 1.0)):
         temperature, top_k, top_p, min_p = limits
-        real = _candidates(logits / temperature, Sampling(temperature, top_p, top_k, min_p))
+        real = _candidates(logits, Sampling(temperature, top_p, top_k, min_p))
         assert len(_cumulated(*limits)) == (95 if real is None else len(real)), limits
 
 
