@@ -23,7 +23,7 @@ from typing import Final
 
 from meshd.election.assign import Decision, counts, order, too_small
 from meshd.election.budget import Footprint
-from meshd.election.capacity import Participant, Sizes, capacity_with, weight_budget
+from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget, weight_budget
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
 from meshd.election.layout import EMPTY, Layout, is_exclusive
 from meshd.election.messages import HoldAnswer, HoldRequest
@@ -339,6 +339,8 @@ class Elector:
         if self._watch.see(view, now):
             soon = now + self._rng.uniform(0.1, 0.5)
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
+            if now < self._settled_at and self._watch.mine is not None and self._takes_whole_anyway():
+                self._consider_at = self._settled_at = now
         return []
 
     def reconsider(self, now: float) -> None:
@@ -525,10 +527,19 @@ class Elector:
 
     def _stand_s(self) -> float:
         """How long a step stands before it is taken, so that the others can object."""
-        if self._pinned is not None:
+        if self._pinned is not None or self._takes_whole_anyway():
             return 0.0
         waits = self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
         return self._settings.haste_s if waits else self._settings.claim_s
+
+    def _takes_whole_anyway(self) -> bool:
+        """True if this node takes the whole model whatever the others hold, so that there is nothing to listen for."""
+        if self.shares or self.held is not None:
+            return False
+        whole, capacity_mb = self._spec.whole, self._watch.device(None).capacity_mb
+        if self._resume is not None:
+            return self._resume == whole and self._useful(whole, ())
+        return self._sizes.bytes(whole.start, whole.end) <= lane_budget(capacity_mb, self._settings)
 
     def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
         """True if the range fits and, if there are gaps, covers part of one."""

@@ -442,3 +442,14 @@ def test_a_peer_that_restarts_is_waited_for_and_one_that_died_is_not(on_purpose:
     elector.room(RoomView(room[:3], admitted, leaving=frozenset({node(4)} if on_purpose else ())), 1.0)
     claimed_at = next(now for now in range(2, 200) if elector.tick(now))
     assert (claimed_at > S.restart_s) is on_purpose
+
+
+@pytest.mark.parametrize(
+    ("capacity_mb", "resume", "waits"), [(9000, None, False), (4000, None, True), (4000, LayerRange(0, 30), False)]
+)
+def test_a_node_that_takes_the_whole_model_anyway_loads_at_once(capacity_mb, resume, waits):
+    elector, now = Elector(node(1), hash_spec(30, 100), S, rng=Random(1), now=0.0, resume=resume), 0.0
+    elector.room(RoomView((advert(1, capacity_mb),), frozenset()), now)
+    while not any(isinstance(effect, Load) for effect in elector.tick(now)):
+        now = max(now, elector.deadline())
+    assert now == (S.settle_s + S.claim_s if waits else 0.0)

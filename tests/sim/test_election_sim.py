@@ -27,11 +27,11 @@ def test_many_that_join_in_one_instant_cover_at_once_and_rest(count: int) -> Non
     assert before <= count + count // 10 + 1
 
 
-def test_a_node_alone_takes_the_lane_after_two_seconds() -> None:
+def test_a_node_alone_takes_the_lane_without_waiting() -> None:
     room = Room(spec(), load_s=1.0)
     room.join(1, 1000)
     took = room.run_until(room.covered, 10.0)
-    assert took >= 4.0
+    assert took < 2.0
     assert room.ranges() == {1: "0..30"}
 
 
