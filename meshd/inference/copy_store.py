@@ -144,6 +144,10 @@ class CopyStore:
     def get(self, session: SessionId) -> Copy | None:
         return self._copies.get(session)
 
+    def first(self, session: SessionId, layers: LayerRange) -> int:
+        """The position at which a copy begins that has these layers."""
+        return self._copies[session].planes[layers.start].first
+
     def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:
         """Encode the next piece of a session that has ``have`` positions. ``read`` takes the piece's end. Raises NeedRows."""
         if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):

@@ -78,6 +78,7 @@ class CountingStage:
     dtype = "fp32"
     arith = "counting"
     packs = True
+    checkpoints = False
     block_rows = 32
     splits_blocks = True
     runs_ahead = False

@@ -24,7 +24,7 @@ from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.library import Context
 from meshd.vocabulary import MB
 
-GONE: Final = 0  # the sequence that has the cells of dropped tokens
+GONE: Final = 0  # the sequence that has the cells of dropped tokens, and never a recurrent state
 FIRST_CELLS: Final = 2048
 PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
 _GRAIN: Final = 256  # the library rounds a pool up to this
@@ -69,6 +69,7 @@ class Pool:
         # Each cell has a serial number, which rises with its place in the pool. The library may reorder the rows of one pass, so
         # a pass has a block of `PASS_ROWS` numbers to itself, and a block is always moved as a whole.
         self._serials: dict[int, array[int]] = {}  # by sequence and position
+        self._checkpoints: set[int] = set()  # sequences with a recurrent state and no cells
         self._next = 0
         self._first_dropped: int | None = None
         self._used = 0  # cells, at most
@@ -86,10 +87,25 @@ class Pool:
             self.context.share(source, sequence, 0, tokens)
             self._serials[sequence] = self._serials[source][:tokens]
 
+    def checkpoint(self, source: int, sequence: int) -> None:
+        """Give an empty sequence the recurrent state of another, without its cells."""
+        if source in self._serials:
+            self.context.share(source, sequence, 0, 0)
+            self._checkpoints.add(sequence)
+
+    def resume(self, checkpoint: int, sequence: int) -> None:
+        """Give a sequence whose cells end at a checkpoint the recurrent state of that checkpoint."""
+        self.context.share(checkpoint, sequence, 0, 0)
+
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Drop a sequence's tokens from ``start`` on. Their cells stay occupied."""
+        """Drop a sequence's tokens from ``start`` on, and with them its recurrent state. Their cells stay occupied."""
         serials = self._serials.get(sequence, array("q"))
+        if sequence in self._checkpoints:
+            self._checkpoints.remove(sequence)
+            self.context.forget(sequence)
         if len(serials) > start:
+            if self._shape.recurrent:  # the library cuts no sequence that has such a state
+                self.context.share(GONE, sequence, 0, 0)
             self.context.share(sequence, GONE, start)
             self.context.forget(sequence, start)
             if self._first_dropped is None or serials[start] < self._first_dropped:
@@ -169,7 +185,7 @@ class Pool:
         """Write all sequences and rewind. Returns the sizes of their recurrent states, and of the pieces of each move."""
         context, passing, states = self.context, self._shape.passing, {}
         self._compact()  # first, because the pool stays in use if the disk is full
-        for sequence in self._serials if self._shape.recurrent else ():
+        for sequence in (*self._serials, *self._checkpoints) if self._shape.recurrent else ():
             context.share(sequence, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
             context.forget(passing)

@@ -247,6 +247,11 @@ class Segments:
     def first(self) -> Segment:
         return self._all[0]
 
+    def forget(self, sequence: int, start: int = 0) -> None:
+        """Drop a sequence's tokens from ``start`` on."""
+        for segment in self._all:
+            segment.pool.forget(sequence, start)
+
     def limit(self, most_cells: int) -> None:
         """Set the size that no pool may grow beyond."""
         self._settings = replace(self._settings, most_cells=most_cells)

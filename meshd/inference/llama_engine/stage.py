@@ -18,8 +18,6 @@ import hashlib
 import platform
 import re
 import time
-import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +30,7 @@ from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
 from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
 from meshd.inference.llama_engine.answer_products import AnswerProducts
+from meshd.inference.llama_engine.checkpoints import Sequences, StateCheckpoint, checkpoint_for
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
@@ -82,6 +81,7 @@ class LlamaState:
         self.layers = layers
         self.have = 0
         self.sequence: int | None = None
+        self.checkpoints: list[StateCheckpoint] = []
         self._stage = stage
         self.log_from = 0  # a copy may come without the log of earlier positions
         self._wanted = 0
@@ -92,10 +92,13 @@ class LlamaState:
             self.cut_back(n)
 
     def cut_back(self, n: int) -> None:
-        """Drop positions from ``n`` on, including those of a failed step. A recurrent state is dropped entirely."""
+        """Drop positions from ``n`` on, including those of a failed step. A recurrent state goes back to a checkpoint."""
         if self.sequence is not None:
-            self.have = n if self._stage.packs else 0
-            self._stage.forget(self.sequence, self.have)
+            self.checkpoints = [each for each in self.checkpoints if each.position <= n]
+            if self._stage.checkpoints:
+                n = self.checkpoints[-1].position if self.checkpoints else 0
+            self.have = n
+            self._stage.go_back(self.sequence, n, self.checkpoints[-1] if self.checkpoints else None)
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
@@ -110,10 +113,12 @@ class LlamaState:
         return 0 if self.sequence is None else self._stage.charge_for(self.have)
 
     def copy_from(self, source: LlamaState, tokens: int) -> None:
-        self._stage.begin_with(self, source, tokens)
+        self._stage.begin_with(self, source, source.have if self._stage.checkpoints else tokens)
+        self.have, self.log_from, self.checkpoints = tokens, source.log_from, list(source.checkpoints)
+        if self._stage.checkpoints and tokens < source.have:
+            self.cut_back(tokens)
         if source._log is not None:
-            self._log = source._log[:tokens].copy()
-        self.have, self.log_from = tokens, source.log_from
+            self._log = source._log[: self.have].copy()
 
     def boundary(self, start: int, end: int) -> Array:
         """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
@@ -161,7 +166,8 @@ class LlamaStage:
         if facts is None:
             raise ModelRefused(f"{folder.name} is not a GGUF model")
         metadata, rules = facts.values, architecture_of(facts.values)
-        self.packs = self.runs_ahead = not rules.recurrent
+        self.checkpoints = bool(rules.recurrent)
+        self.packs = self.runs_ahead = not self.checkpoints
         self.layers, self.num_layers, self.dtype = layers, layer_count(metadata), facts.dtype
         self.hidden_size, self.vocab_size = int(stored.config["hidden_size"]), int(stored.config["vocab_size"])
         self._embedding = TokenTable(stored, facts, rules) if layers.start == 0 else None
@@ -200,8 +206,7 @@ class LlamaStage:
         edges = [layers.start, *sorted(inner), layers.end]
         self._segments = Segments(folder, edges, settings, progress)
         self.entered = layers.start  # where a session last began within the layers
-        self._free = list(range(GONE + 1, settings.sequences - 1))
-        self._released: deque[int] = deque()  # by sessions that are gone; see `_tidy`
+        self._sequences = Sequences(range(GONE + 1, settings.sequences - 1), self._segments.forget)
         self.layer_ms_1 = self.layer_ms_64 = 0.0
         self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
         experts = (kind for name, kind in facts.types.items() if "_exps" in name)
@@ -274,7 +279,7 @@ class LlamaStage:
         return state.boundary(start, end)
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
-        self._tidy()
+        self._sequences.tidy()
         for item in items:
             item.state.truncate(item.start)
             if item.state.have < item.start:
@@ -285,6 +290,8 @@ class LlamaStage:
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
         try:
             for together in self._passes(items):
+                for item in together if self.checkpoints else ():
+                    self._checkpoint(item)
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -441,7 +448,7 @@ class LlamaStage:
         state.have = end
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
-        self._tidy()
+        self._sequences.tidy()
         self._reserve(layers, tokens, 0)
 
     @property
@@ -449,7 +456,7 @@ class LlamaStage:
         return self._state_bytes + self._cell_bytes * max(segment.pool.cells for segment in self._segments)
 
     def shrink(self) -> None:
-        self._tidy()
+        self._sequences.tidy()
         for segment in self._segments:
             segment.pool.shrink()
 
@@ -463,10 +470,19 @@ class LlamaStage:
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
-    def forget(self, sequence: int, start: int) -> None:
-        """Drop a session's tokens from ``start`` on."""
-        for segment in self._segments:
-            segment.pool.forget(sequence, start)
+    def go_back(self, sequence: int, start: int, checkpoint: StateCheckpoint | None) -> None:
+        """Drop a session's tokens from ``start`` on. ``checkpoint`` has the recurrent state of that position."""
+        self._segments.forget(sequence, start)
+        if checkpoint is not None:
+            for segment in self._segments:
+                segment.pool.resume(checkpoint.sequence, sequence)
+
+    def _checkpoint(self, item: Item) -> None:
+        """Keep the recurrent state that the pass of ``item`` is about to change, if a checkpoint is due."""
+        checkpoint = checkpoint_for(item.start, item.prompt_len)
+        if checkpoint is not None and self._sequences.add(item.state, checkpoint):
+            for segment in self._segments:
+                segment.pool.checkpoint(item.state.sequence, checkpoint.sequence)
 
     def begin_with(self, state: LlamaState, source: LlamaState, tokens: int) -> None:
         """Give an empty session the first ``tokens`` of another."""
@@ -478,20 +494,8 @@ class LlamaStage:
     def _sequence(self, state: LlamaState) -> int:
         """The session's sequence number, assigned with its first rows."""
         if state.sequence is None:
-            self._tidy()
-            if not self._free:
-                raise Busy("this stage has no place for another session")
-            state.sequence = self._free.pop()
-            weakref.finalize(state, self._released.append, state.sequence).atexit = False
+            state.sequence = self._sequences.assign(state)
         return state.sequence
-
-    def _tidy(self) -> None:
-        """Reclaim the sequence numbers of ended sessions."""
-        while self._released:
-            gone = self._released.popleft()
-            for segment in self._segments:
-                segment.pool.forget(gone)
-            self._free.append(gone)
 
     # --- calibration --------------------------------------------------------------------------------------------------
 

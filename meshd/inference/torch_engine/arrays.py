@@ -40,6 +40,7 @@ class ArrayStage:
         self._stage, self._device = stage, stage.device
         self.layers, self.num_layers = stage.layers, stage.num_layers
         self.hidden_size, self.vocab_size = stage.hidden_size, stage.vocab_size
+        self.checkpoints = False
         self.dtype, self.arith, self.packs = stage.dtype, stage.arith, stage.packs
         self._wire = wire_dtype(stage.dtype)
         self.layout = f"torch {self._wire} 1" if stage.packs else ""  # a position is [keys or values, heads, width]

@@ -86,7 +86,7 @@ class WorkerCopies:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
                 if self._sessions.get(piece.session, piece.layers) is None:  # else it was taken over meanwhile
-                    self._stage.expect(piece.layers, have)
+                    self._stage.expect(piece.layers, have - self.store.first(piece.session, piece.layers))
                 return Positions(have).message()
             case Restore.KIND:
                 return Positions(self._restore(Restore.read_untrusted(message), now)).message()
@@ -126,6 +126,7 @@ class WorkerCopies:
             ask.session, ask.layers, start=kept, n=end - kept, reserve_tokens=ask.reserve_tokens, now=now
         ).state
         if source is None and copy is not None:
+            self._stage.expect(ask.layers, max(end, ask.prompt_len) - start)
             self._stage.write_rows(state, copy.rows(ask.layers, start, end), end)
             if ask.source == ask.session:
                 self.store.used(ask.session)

@@ -139,8 +139,7 @@ class Loop:
         self._ahead: _Ahead | None = None
         self._stateless: deque[WorkerCall] = deque()
         self._facts = (config.digest, stage.arith)
-        # A state that is not plain keys and values cannot be copied up to a position.
-        self._prefix_bytes, self._standby = config.prefix_bytes if stage.packs else 0, False
+        self._prefix_bytes, self._standby = config.prefix_bytes if stage.packs or stage.checkpoints else 0, False
         prefixes: PrefixCache[Prompt[State]] = PrefixCache(
             cache_budget(config.kv_budget_bytes, self._prefix_bytes, standby=False), config.prefix_ttl_s
         )
@@ -285,7 +284,7 @@ class Loop:
             and run.n == run.emit == 1
             and session.latest[0] == run.start == session.state.have - 1
         ):
-            # A failover sends the step again, and a recurrent state would be lost by going back.
+            # A failover sends the step again, and a recurrent state could go back only to a checkpoint.
             last = session.latest[1]
         if last is None or last.drawn != (run.sampling is not None) or not np.array_equal(last.row, rows):
             return None

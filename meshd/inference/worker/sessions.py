@@ -64,7 +64,8 @@ class State(Protocol):
         ...
 
     def copy_from(self, source: Any, tokens: int) -> None:
-        """Copy the first ``tokens`` positions of a state of the same kind into this empty one. Raises Busy."""
+        """Copy the first ``tokens`` positions of a state of the same kind into this empty one, or fewer where a
+        state cannot be cut there. Raises Busy."""
         ...
 
 
@@ -165,6 +166,7 @@ class Sessions(Generic[StateT]):
         except Busy:
             self._forget((session, layers))
             return 0
+        have = made.state.have
         made.last = kept.last if have == prefix.tokens == kept.prompt_len else None
         self.touch(session, layers, now)
         return min(have, most)
@@ -275,6 +277,8 @@ class Sessions(Generic[StateT]):
             else:
                 state = ended.state
                 state.truncate(prefix.tokens)
+            if not (prefix := prefix.computed(state.have)).ids:
+                return
             self.prefixes.keep(
                 prefix, Prompt(state, last, prefix.schedule.prompt_len), state.nbytes + more_bytes, ended.last_used
             )

@@ -73,6 +73,11 @@ class Stage(Protocol):
         ...
 
     @property
+    def checkpoints(self) -> bool:
+        """True where a state that does not pack can still be copied and cut back, though only at its checkpoints."""
+        ...
+
+    @property
     def block_rows(self) -> int:
         """The prefill block size; blocks are aligned to position 0."""
         ...

@@ -360,12 +360,12 @@ def test_long_prompts_on_parts_of_a_slice_do_not_disturb_each_other(tmp_path, ar
     stage.close()
 
 
-def test_a_recurrent_session_that_goes_back_is_replayed(tmp_path):
+def test_a_recurrent_session_that_goes_back_is_replayed_from_a_checkpoint(tmp_path):
     chain = Chain(stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35"), tmp_path / "m"), 6)
     (stage,), (state,) = chain.stages, chain.states()
     (first,) = chain.step(([state], IDS))
     with pytest.raises(NeedRows) as need:
         stage.step(stage.layers, [Item(state, len(IDS) - 1, 1, 1, PROMPT, np.array(IDS[-1:]))], logits=True)
-    assert need.value.have == 0
-    np.testing.assert_array_equal(chain.step(([state], IDS))[0], first)
+    assert need.value.have == PROMPT
+    np.testing.assert_array_equal(chain.step(([state], IDS[PROMPT:]))[0], first[PROMPT:])
     chain.close()

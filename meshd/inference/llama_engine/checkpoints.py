@@ -1,0 +1,125 @@
+"""Checkpoints of recurrent state, and the library's sequence numbers that they share with sessions.
+
+Keys and values can be cut at any position, but a recurrent state exists only where its session is now. A checkpoint keeps the
+state of an earlier position, so a session can go back there and another one can begin there.
+
+The library allocates one recurrent state for each of its sequences at the start, and copies a shared one only when it is written.
+So a checkpoint is a sequence without cells that no session needs at present. It takes no more memory, and gives way to sessions.
+
+Checkpoints are taken where a pass begins, so what follows one is computed in the same passes again. They are thinned so that the
+gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
+when the template leaves out the model's thinking. Single-threaded.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from meshd.errors import Busy
+from meshd.inference.llama_engine.pool import PASS_ROWS
+
+MOST_CHECKPOINTS: Final = 8  # of one session
+_OPENING_TOKENS: Final = (
+    8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
+)
+
+
+@dataclass(eq=False)
+class StateCheckpoint:
+    """``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0."""
+
+    position: int
+    turn: int
+    sequence: int = 0
+
+
+class _Session(Protocol):
+    """``checkpoints`` are in the order of their positions. Sessions with a common prefix share them."""
+
+    checkpoints: list[StateCheckpoint]
+
+
+def checkpoint_for(start: int, prompt_len: int) -> StateCheckpoint | None:
+    """The checkpoint to take before a pass that begins at ``start``: one for each block, and one where the answer begins."""
+    if not start or (start > prompt_len and start % PASS_ROWS):
+        return None
+    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + _OPENING_TOKENS else 0)
+
+
+def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
+    """All but those of the latest turn, the least useful first: it leaves the smallest gap for its distance from the end of the
+    prompt, or of the answer if it lies there."""
+    turn = next((each.turn for each in reversed(checkpoints) if each.turn), -1)
+    end = checkpoints[-1].position + PASS_ROWS if checkpoints else 0
+    edges = [0, *(each.position for each in checkpoints), end]
+    loss = {
+        each: (after - before) / math.sqrt((turn if each.position < turn else end) - each.position)
+        for before, each, after in zip(edges, checkpoints, edges[2:], strict=False)
+        if each.turn != turn
+    }
+    return sorted(loss, key=loss.__getitem__)
+
+
+class Sequences:
+    """Lends ``numbers`` to sessions and checkpoints for as long as these exist. ``forget`` empties a sequence."""
+
+    def __init__(self, numbers: Iterable[int], forget: Callable[[int], None]) -> None:
+        self._free, self._forget = list(numbers), forget
+        self._released: deque[int] = deque()
+        self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()  # oldest first
+
+    def tidy(self) -> None:
+        """Reclaim the numbers of sessions and checkpoints that are gone."""
+        while self._released:
+            gone = self._released.popleft()
+            self._forget(gone)
+            self._free.append(gone)
+
+    def assign(self, session: _Session) -> int:
+        """A number for a new session. Raises Busy."""
+        if not self._make_room(urgent=True):
+            raise Busy("this stage has no place for another session")
+        number = self._lend(session)
+        self._sessions[number] = session
+        return number
+
+    def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
+        """Append a checkpoint if it is new and there is a place. True: the caller must put the state into its sequence."""
+        held = session.checkpoints
+        if held and held[-1].position == checkpoint.position:
+            held[-1].turn = checkpoint.turn or held[-1].turn
+            return False
+        if len(held) >= MOST_CHECKPOINTS:
+            held.remove((expendable(held) or held)[0])
+        if not self._make_room(urgent=bool(checkpoint.turn)):
+            return False
+        checkpoint.sequence = self._lend(checkpoint)
+        held.append(checkpoint)
+        return True
+
+    def _lend(self, owner: object) -> int:
+        number = self._free.pop()
+        weakref.finalize(owner, self._released.append, number).atexit = False
+        return number
+
+    def _make_room(self, *, urgent: bool) -> bool:
+        self.tidy()
+        while not self._free and self._evict(urgent=urgent):
+            self.tidy()
+        return bool(self._free)
+
+    def _evict(self, *, urgent: bool) -> bool:
+        """Thin the session that has most to spare. If none has any, what is ``urgent`` takes from the oldest session."""
+        sessions = [session for session in self._sessions.values() if session.checkpoints]
+        choice = max((expendable(session.checkpoints) for session in sessions), key=len, default=[])
+        if not choice and urgent and sessions:
+            choice = sessions[0].checkpoints[-1:]
+        for session in sessions:
+            if choice and choice[0] in session.checkpoints:
+                session.checkpoints.remove(choice[0])
+        return bool(choice)
