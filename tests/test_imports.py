@@ -28,12 +28,14 @@ PURE = [
         "doctor.": "finding layers models nodes network diagnosis",
         "chain.": "context places messages session steps timing hop hops recovery request transcript guide",
         "copies.": "messages placement pacing catalog",
+        "api.": "truncation",
         "api.dialects.": "request reply anthropic ollama responses",
+        "models.": "quantize.mixtures",
         "invites.": "messages exchange link table",
         "room_list.": "messages table",
         "client.": "entries answer",
         "inference.": "copy_store scheduler engine text.text text.detokenize text.tool_formats text.tool_parser text.grammar"
-        " worker.framing llama_engine.tensor_parallel.balance",
+        " text.scanner text.tool_arguments worker.framing llama_engine.tensor_parallel.balance",
     }.items()
     for module in names.split()
 ]

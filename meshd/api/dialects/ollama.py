@@ -154,7 +154,8 @@ def _call(call: Fields, default_id: str) -> Json:
 
 
 class LineEncoder(ReplyEncoder):
-    """Encodes Ollama's answers. A tool call is sent whole, and left out if it was cut off."""
+    """Encodes Ollama's answers. A tool call is sent whole. One with damaged arguments comes as text, unless the limit of tokens
+    cut it off, which ``done_reason`` tells."""
 
     HEADERS = NDJSON_HEADERS
 
@@ -188,7 +189,7 @@ class LineEncoder(ReplyEncoder):
         return [self._line(calls=calls)] if (calls := _calls([block])) else []
 
     def ended(self) -> list[Json]:
-        return [self._line() | self._summary(self.new_logprobs())]
+        return [self._line(self._damaged_calls()) | self._summary(self.new_logprobs())]
 
     def failed(self, error: Json, status: int) -> list[Json]:
         return [_error(error, status)]
@@ -196,7 +197,16 @@ class LineEncoder(ReplyEncoder):
     def document(self) -> Json:
         text = "".join(block.text for block in self.blocks if block.kind == "text")
         thinking = "".join(block.text for block in self.blocks if block.kind == "reasoning")
-        return self._line(text, thinking, _calls(self.blocks)) | self._summary(self.logprobs)
+        return self._line(text + self._damaged_calls(), thinking, _calls(self.blocks)) | self._summary(self.logprobs)
+
+    def _damaged_calls(self) -> str:
+        """As the model wrote them: this dialect has arguments only as an object."""
+        ended = self.blocks[:-1] if self.finish_reason == "length" else self.blocks
+        return "".join(
+            f'{{"name": {dump_json(block.name).decode()}, "arguments": {block.text}}}\n'
+            for block in ended
+            if block.kind == "call" and block.arguments() is None
+        )
 
     def _line(self, text: str = "", thinking: str = "", calls: Sequence[Json] = ()) -> Json:
         more = present(thinking=thinking or None, tool_calls=calls or None)

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
-from tests.api.dialects.entry import HI, call, saying
+from tests.api.dialects.entry import HI, Entry, call, saying
 from tests.api.rig import SPEC, Rig, client
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS, ByteText
@@ -185,3 +185,12 @@ def test_damaged_arguments_do_not_look_like_none():
     rig = saying('<tool_call>{"name": "weather", "arguments": {"city": "K"x"}}')
     answer, _ = asked(MESSAGES, {"messages": HI, "tools": [{"name": "weather"}]}, rig)
     assert "city" in json.dumps(answer.json()["content"][0]["input"])
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_call_with_damaged_arguments_reaches_an_ollama_client_as_text(stream):
+    damaged = {"id": "a", "type": "function", "function": {"name": "weather", "arguments": '{"city": Oslo}'}}
+    with client(Entry({"role": "assistant", "tool_calls": [damaged]}).rig()) as http:
+        answer = http.post(OLLAMA, json={"model": "tiny", "messages": HI, "stream": stream})
+    said = "".join(json.loads(line)["message"]["content"] for line in answer.text.splitlines())
+    assert said == '{"name": "weather", "arguments": {"city": Oslo}}\n'
