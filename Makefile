@@ -30,7 +30,7 @@ demo: .venv/ready ## four daemons on loopback answer a question while one is kil
 	@$(BIN)/meshd demo
 
 test: .venv/ready .venv/gguf ## all tests but the long ones
-	@$(BIN)/meshd pull smollm2-135m
+	@$(BIN)/meshd pull smollm2-135m@bf16
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak" $(TESTS)
 
 test-system: .venv/system/ready ## the tests of links, rooms and fleets under the system's own Python
@@ -62,11 +62,11 @@ docs: .venv/ready ## what is generated of docs/ from the code
 	$(BIN)/python -m tests.docs.configuration
 
 bench: .venv/ready ## every benchmark, JSON lines under benchmarks/results
-	@$(BIN)/meshd pull smollm2-135m
+	@$(BIN)/meshd pull smollm2-135m@bf16
 	$(BIN)/python -m benchmarks $(BENCH)
 
 soak: .venv/ready ## the long tests (SOAK_MINUTES)
-	@$(BIN)/meshd pull smollm2-135m
+	@$(BIN)/meshd pull smollm2-135m@bf16
 	SOAK_MINUTES=$(SOAK_MINUTES) $(BIN)/python -m pytest -q -m soak $(TESTS)
 
 clean: ## forget .venv, caches and results (models stay in the store)

@@ -100,7 +100,7 @@ def smollm2_store() -> Path:
 
     state = Path(os.environ.get("MESHD_STATE_DIR") or default_state_dir())
     if ModelStore.under(state).find(BUILT_IN) is None:
-        pytest.skip(f"{BUILT_IN} is not in {state}: meshd pull {BUILT_IN}")
+        pytest.skip(f"{BUILT_IN} is not in {state}: meshd pull {BUILT_IN}@bf16")
     return state / "models"
 
 

@@ -46,7 +46,7 @@ def choices(means: Means, served: Iterable[str], stored: Iterable[tuple[str, int
     found |= {name: choice for name, choice in here.items() if name not in found}
     for row in CATALOG:
         if find_model(row.name, found) is None:
-            gguf = row.quantisation and means.engines != {"torch"}
+            gguf = means.engines != {"torch"}
             mb, engine = (row.gguf_mb, "llama") if gguf else (row.checkpoint_mb, "torch")
             found[row.name] = _choice(means, row.name, mb, engine, row.note)
     return list(found.values())
@@ -64,8 +64,7 @@ def require_engine(means: Means, name: str, engine: str) -> None:
     """Raise LocalError, with the cure, unless ``engine`` is installed."""
     if engine in means.engines:
         return
-    smallest = next(row.name for row in CATALOG if row.quantisation)
-    instead = f", or take a GGUF model: `meshd run {smallest}`" if "llama" in means.engines else ""
+    instead = f", or take a GGUF model: `meshd run {CATALOG[0].name}`" if "llama" in means.engines else ""
     library = "llama.cpp" if engine == "llama" else engine
     raise LocalError(f"{name} needs {library}, which is not installed here: run `{_installing(engine)}`{instead}")
 

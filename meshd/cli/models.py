@@ -24,6 +24,7 @@ from meshd.election import service
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
+from meshd.models.catalog import name_to_pull
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model, parse_hash_model
@@ -60,6 +61,9 @@ def pull(
         typer.Option("--layers", parser=_layers, metavar="A..B", help="Of a model that the room serves: only these."),
     ] = None,
     *,
+    quantize: Annotated[
+        str | None, typer.Option("--quantize", metavar="TYPE", help="Make a GGUF of a checkpoint: Q4_K_M, Q8_0, ...")
+    ] = None,
     stored_as: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Store it under this name.")] = None,
     chat_template: Annotated[
         Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
@@ -76,7 +80,7 @@ def pull(
         variant = Variant.of(stored_as, chat_template)
         if variant is not None and layers is not None:
             raise UsageError("--name and --chat-template need the whole model, so leave out --layers")
-        model = fetch(name, store, layers, variant=variant)
+        model = fetch(name, store, layers, variant=variant, quantize=quantize)
     except MeshdError as error:
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
@@ -157,7 +161,7 @@ def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None
     store = background.store(state_dir(state))
     found = store.find(store.name_of(name))
     if found is None:
-        fetch(stored_name(name), store)
+        fetch(name_to_pull(name), store)
         found = store.get(name)
     return found.spec, store.root
 
@@ -170,6 +174,7 @@ def fetch(
     accept: Callable[[bool, int], None] | None = None,
     reuse: bool = False,
     variant: Variant | None = None,
+    quantize: str | None = None,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr."""
     from meshd.inference.text.trial import try_chat
@@ -203,6 +208,7 @@ def fetch(
             reuse=reuse,
             variant=variant,
             try_out=try_out,
+            quantize=quantize,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")

@@ -50,7 +50,7 @@ from meshd.client import Client, NoEntry
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import listed
+from meshd.models.catalog import listed, name_to_pull
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, without_host
 from meshd.vocabulary import MB, is_model_name
@@ -316,6 +316,8 @@ class Launch:
                 )
             return without_host(base) + suffix, ""
         model = self._store.find(self._store.name_of(base)) if named else None
+        if model and suffix and listed(base) and model.spec.dtype not in SAFETENSORS:
+            model = None  # a dtype selects the checkpoint of a short name
         if model is None and named and (name := self._pulled_elsewhere(base + suffix)):
             return name, ""
         pulled = model is None
@@ -323,13 +325,14 @@ class Launch:
             source = recognise(base, known=[*served, *self._store.names()])
             means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
             if (row := listed(base)) is not None:  # refuse without a network
-                gguf = bool(row.quantisation) and means.engines != {"torch"}
+                gguf = not suffix and means.engines != {"torch"}
                 self._accept(base, gguf, (row.gguf_mb if gguf else row.checkpoint_mb) * MB)
             if self._settings.offline and not source.local:
                 raise LocalError(
                     f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`"
                 )
-            model = models.fetch(base, self._store, accept=partial(self._accept, base), reuse=True)
+            wanted = name_to_pull(base + suffix) if named else base
+            model = models.fetch(wanted, self._store, accept=partial(self._accept, base), reuse=True)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.means(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:

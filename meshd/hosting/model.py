@@ -15,12 +15,14 @@ from typing import Final
 import trio
 
 from meshd.config import Config
+from meshd.dtypes import SAFETENSORS
 from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.inference.engines import engine_of
+from meshd.models.catalog import name_to_pull
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
-from meshd.vocabulary import MB, LayerRange, stored_name
+from meshd.vocabulary import MB, LayerRange
 
 TOKENIZER_MB: Final = 40  # a tokenizer's process without a vocabulary
 TOKEN_BYTES: Final = 800  # what each token of the vocabulary adds (measured: 72 MB in all with 49,152)
@@ -70,7 +72,8 @@ async def fetch(name: str, config: Config, log: Callable[[str], None], layers: L
     Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
     last line.
     """
-    command = [sys.executable, "-m", "meshd", "pull", stored_name(name), "--json"]
+    asked = name if "@" in name or config.dtype not in SAFETENSORS else f"{name}@{config.dtype}"
+    command = [sys.executable, "-m", "meshd", "pull", name_to_pull(asked), "--json"]
     command += ["--state-dir", str(config.state), "--models-dir", str(config.store)]
     if layers is not None:
         command += ["--layers", str(layers)]

@@ -6,12 +6,16 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.vocabulary import stored_name
+
 BUILT_IN: Final = "smollm2-135m"
+GGUF_SUFFIX: Final = "-GGUF"
 
 
 @dataclass(frozen=True, slots=True)
 class ListedModel:
-    """A row of the catalog. The GGUF is ``quantisation`` in ``REPOSITORY-GGUF``. Sizes are downloads in MB (2^20)."""
+    """A row of the catalog. The GGUF is ``quantisation`` in ``REPOSITORY-GGUF`` if that is ``published``, and else is made
+    of the checkpoint. Sizes are in MB (2^20)."""
 
     name: str
     repository: str
@@ -19,17 +23,22 @@ class ListedModel:
     quantisation: str
     gguf_mb: int
     note: str
+    published: bool = True
 
-    def hub_name(self, *, gguf: bool) -> str:
-        """The GGUF if it is wanted and its makers publish one, else the checkpoint."""
-        return f"{self.repository}-GGUF:{self.quantisation}" if gguf and self.quantisation else self.repository
+    def gguf_names(self, quantisation: str) -> tuple[str, ...]:
+        """The names of the makers' GGUF, if there is one, and of one that meshd made."""
+        made = f"{self.repository}:{quantisation}"
+        return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", made) if self.published else (made,)
 
 
 CATALOG: Final = (
-    ListedModel(BUILT_IN, "HuggingFaceTB/SmolLM2-135M-Instruct", 257, "", 0, "for a first try"),
+    ListedModel(
+        BUILT_IN, "HuggingFaceTB/SmolLM2-135M-Instruct", 257, "Q4_K_M", 101, "for a first try", published=False
+    ),
     ListedModel("smollm2-360m", "HuggingFaceTB/SmolLM2-360M-Instruct", 690, "Q8_0", 369, "simple English"),
     ListedModel("qwen2.5-0.5b", "Qwen/Qwen2.5-0.5B-Instruct", 940, "Q4_K_M", 469, "many languages"),
     ListedModel("qwen3-0.6b", "Qwen/Qwen3-0.6B", 1430, "Q8_0", 610, "reasons, calls tools"),
+    ListedModel("smollm2-1.7b", "HuggingFaceTB/SmolLM2-1.7B-Instruct", 3264, "Q4_K_M", 1007, "good English"),
     ListedModel("qwen3-1.7b", "Qwen/Qwen3-1.7B", 3880, "Q8_0", 1750, "for small boards"),
     ListedModel("qwen3-4b", "Qwen/Qwen3-4B", 7670, "Q4_K_M", 2382, "for everyday questions"),
     ListedModel("qwen3-8b", "Qwen/Qwen3-8B", 15_620, "Q4_K_M", 4795, "for code and agents"),
@@ -45,13 +54,18 @@ def listed(given: str) -> ListedModel | None:
 
 
 def hub_names(given: str) -> tuple[str, ...]:
-    """What a short name stands for on the hub, the GGUF first. ``qwen3-4b:Q8_0`` selects another quantisation."""
+    """What a short name stands for on the hub, the GGUFs first. ``qwen3-4b:Q8_0`` selects another quantisation."""
     if (row := listed(given)) is not None:
-        return row.hub_name(gguf=True), row.repository
+        return *row.gguf_names(row.quantisation), row.repository
     found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)", given, re.IGNORECASE | re.ASCII)
-    if found and (row := listed(found[1])) is not None and row.quantisation:
-        return (f"{row.repository}-GGUF:{found[2].upper()}",)
+    if found and (row := listed(found[1])) is not None:
+        return row.gguf_names(found[2].upper())
     return ()
+
+
+def name_to_pull(name: str) -> str:
+    """What to pull for a model that may end in ``@dtype``. A short name keeps that ending, which selects its checkpoint."""
+    return name if listed(stored_name(name)) else stored_name(name)
 
 
 def sizes_of(given: str) -> list[str]:

@@ -18,7 +18,7 @@ from urllib.parse import parse_qs, unquote
 from meshd import user_text
 from meshd.models.catalog import BUILT_IN, CATALOG, hub_names
 
-HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[0]}
+HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[-1]}
 """Hub names of the models that are stored under a short name."""
 
 USUAL_QUANTISATION: Final = "Q4_K_M"

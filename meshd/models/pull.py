@@ -4,8 +4,8 @@ The steps: lock, fetch, build in a temporary folder, manifest, check, qspec, ato
 before the rename. Blocking. Runs in the CLI or the daemon's fetch subprocess, never in the daemon, because it may import numpy
 and huggingface_hub. Recording the qspec needs an engine, so the caller's ``record`` does it before the folder is installed.
 
-Stages passed to ``progress``: waiting, download, convert, copy, hash, check, qspec. Errors: ModelNotFound, ModelRefused,
-StoreFull, StateError, LocalError (network), UsageError.
+Stages passed to ``progress``: waiting, download, convert, quantize, copy, hash, check, qspec. Errors: ModelNotFound,
+ModelRefused, StoreFull, StateError, LocalError (network), UsageError.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
-from meshd.errors import MeshdError, ModelRefused, StoreFull
+from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models import backup, repair_log
 from meshd.models.checkpoint import (
     INDEX_FILE,
@@ -42,9 +42,11 @@ from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.quantize.mixtures import MIXTURES
+from meshd.models.quantize.writer import Quantizer, with_mixture
 from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
-from meshd.models.sources import Source, fingerprint, recognise
+from meshd.models.sources import Source, fingerprint, recognise, to_quantize
 from meshd.models.spec import open_folder, read_spec
 from meshd.models.store import ModelStore, StoredModel, second_name
 from meshd.models.tokenizer_json import (
@@ -86,15 +88,21 @@ def pull(
     reuse: bool = False,
     variant: Variant | None = None,
     try_out: TryOut | None = None,
+    quantize: str | None = None,
 ) -> StoredModel:
     """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, and repaired.
 
     ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
     instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
     downloaded from the hub. ``reuse``: local files that were imported before, and have not changed, are not copied again.
+    ``quantize``: a checkpoint becomes a GGUF of this mixture.
     """
-    source = replace(recognise(name, quantised=quantised, known=store.names()), endpoint=endpoint, quantised=quantised)
     tell, warn = progress or (lambda *_: None), warn or (lambda _: None)
+    if quantize is None:
+        source = replace(recognise(name, quantised=quantised, known=store.names()), quantised=quantised)
+    else:
+        source = to_quantize(name, quantize, store.names())
+    source = _obtainable(replace(source, endpoint=endpoint), store, warn)
 
     def settle(folder: Path) -> None:
         readable = _settle_small(folder, warn)
@@ -116,7 +124,9 @@ def pull(
             if repository is not None:
                 held = _completed(source, repository, store, lacking, layers=layers, tell=tell, warn=warn)
         if held is None and accept is not None:
-            accept(source.kind == "gguf" or bool(source.tag), _weight_bytes(source, repository))
+            accept(
+                source.kind == "gguf" or bool(source.tag or source.mixture), _weight_bytes(source, repository, store)
+            )
         if held is None or variant is not None:
             source = replace(source, name=variant.name) if variant is not None and variant.name else source
             held = _whole(source, held or repository, store, record, tell=tell, warn=warn, settle=settle)
@@ -128,9 +138,28 @@ def pull(
         if receipt is not None:
             with disk_errors(store.root):
                 receipt.write_bytes(held.spec.digest.encode())
-        if repository is not None:
-            shutil.rmtree(repository.partial, ignore_errors=True)
+        shutil.rmtree(_partial(source, store), ignore_errors=True)
         return held
+
+
+def _obtainable(source: Source, store: ModelStore, warn: Callable[[str], None]) -> Source:
+    """``source``, or its checkpoint if it is the GGUF of a short name and cannot be had."""
+    if not (source.checkpoint and source.quantised and source.tag in MIXTURES) or store.find(source.name):
+        return source
+    name = f"{source.checkpoint}:{source.tag}"
+    if store.find(name) is None:
+        try:
+            with store.new_folder() as scratch:
+                repository = HubRepository(source.place, scratch, source.endpoint, warn=warn)
+                repository.describe(
+                    "README.md"
+                )  # raises where a mirror refuses the repository, unlike its list of files
+                repository.choose_gguf(source.tag)
+        except (ModelNotFound, ModelRefused) as error:
+            warn(f"{source.name} cannot be had, so its checkpoint is quantised here ({error.message})")
+        else:
+            return source
+    return replace(source, name=name, place=source.checkpoint, tag="", mixture=source.tag)
 
 
 def _imported(source: Source, store: ModelStore, receipt: Path | None) -> StoredModel | None:
@@ -141,10 +170,13 @@ def _imported(source: Source, store: ModelStore, receipt: Path | None) -> Stored
     return model if model and receipt.read_bytes() == model.spec.digest.encode() else None
 
 
-def _weight_bytes(source: Source, repository: HubRepository | None) -> int:
-    """The size of a download; 0 for local files."""
+def _weight_bytes(source: Source, repository: HubRepository | None, store: ModelStore) -> int:
+    """The size of a model that is to be downloaded; 0 for local files."""
     if repository is None:
         return 0
+    if source.mixture:
+        with store.new_folder() as scratch:
+            return Quantizer(repository, source.mixture, scratch).size_bytes
     if source.tag:
         return sum(repository.require(name).size_bytes for name in repository.gguf_models()[source.tag])
     repository.fetch_small()  # refuses what is no model, with a better reason than a missing file
@@ -206,7 +238,10 @@ def _completed(
         shard = IncomingShard(store, held.manifest.spec.digest, manifest, companions_of(held))
         if shard.wanted(wanted):
             with store.new_folder() as scratch:
-                fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), tell)
+                if mixture := with_mixture(source, repository).mixture:
+                    Quantizer(repository, mixture, scratch).complete(shard, wanted, tell)
+                else:
+                    fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), tell)
             held = shard.install(held.name, wanted)
     except ModelRefused:  # a small file is damaged, or the hub has another model by now
         if layers is not None:
@@ -216,12 +251,20 @@ def _completed(
 
 
 def _repository(source: Source, store: ModelStore, warn: Callable[[str], None]) -> HubRepository:
-    partial = store.partial(f"{source.place} {source.endpoint or ''}")
-    return HubRepository(source.place, partial, source.endpoint, source.revision, warn)
+    return HubRepository(source.place, _partial(source, store), source.endpoint, source.revision, warn)
+
+
+def _partial(source: Source, store: ModelStore) -> Path:
+    return store.partial(f"{source.place} {source.endpoint or ''}")
 
 
 def _with_tag(source: Source, repository: HubRepository, warn: Callable[[str], None]) -> Source:
     """The source with its GGUF tag resolved to the canonical name."""
+    if source.mixture:
+        raise ModelRefused(f"{source.place} has only GGUF files, and --quantize takes a checkpoint: leave it out")
+    if (made := with_mixture(source, repository)).mixture:
+        warn(f"{source.place} has no GGUF, so its checkpoint is quantised to {made.mixture} here")
+        return made
     models, tag = repository.gguf_models(), repository.choose_gguf(source.tag)
     if len(models) > 1 and (not source.tag or (source.tag.upper() != tag.upper() and "." not in source.tag)):
         warn(f"{source.place}:{tag} is taken; there are also {', '.join(sorted(set(models) - {tag}))}")
@@ -248,7 +291,9 @@ def _fill(
 
     take = keep_gguf if source.quantised else convert_gguf
     hashes: Mapping[str, str] = {}
-    if source.kind == "gguf":
+    if source.mixture:
+        _quantize(source, repository, store, folder, tell=tell, begin=begin)
+    elif source.kind == "gguf":
         hashes = take(Path(source.place), folder, tell, reserve, begin)
     elif source.kind == "folder" or repository is None:
         _copy_folder(Path(source.place), folder, tell, settle, store)
@@ -260,8 +305,7 @@ def _fill(
         store.require_room(download.lacking_bytes)
         begin()
         hashes = download.run(tell)
-        for name in files:
-            _link(download.folder / name, folder / name)
+        _link_all(download.folder, files, folder)
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, tell, begin)
@@ -276,6 +320,25 @@ def _fill(
             _link(path, folder / path.name)
         _settle_weights(folder)
     return hashes
+
+
+def _quantize(
+    source: Source,
+    repository: HubRepository | None,
+    store: ModelStore,
+    folder: Path,
+    *,
+    tell: Progress,
+    begin: Callable[[], None],
+) -> None:
+    """Fill ``folder`` with a GGUF that is made of a checkpoint."""
+    with store.new_folder() as scratch:
+        quantizer = Quantizer(repository or Path(source.place), source.mixture, scratch)
+        files = lay_out(quantizer.model, folder)
+    partial = _partial(source, store)
+    store.require_room(quantizer.lacking_bytes(partial))
+    begin()
+    _link_all(quantizer.write(files, partial, tell), files, folder)
 
 
 @dataclass(slots=True)
@@ -439,6 +502,11 @@ def _copy_folder(source: Path, target: Path, tell: Progress, settle: Callable[[P
     qspec = source / QSPEC_FILE
     if qspec.is_file() and (source / MANIFEST_FILE).is_file() and tokenizer_sha256(source) == tokenizer_sha256(target):
         shutil.copyfile(qspec, target / QSPEC_FILE)
+
+
+def _link_all(source: Path, names: Iterable[str], target: Path) -> None:
+    for name in names:
+        _link(source / name, target / name)
 
 
 def _link(source: Path, target: Path) -> None:

@@ -22,6 +22,7 @@ from meshd.models.gguf.reader import GgufTensor, open_gguf
 from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import find_places, read_places
 from meshd.models.manifest import Manifest
+from meshd.models.quantize.writer import Quantizer, with_mixture
 from meshd.models.shard import TensorRepair
 from meshd.models.sources import Source, recognise
 from meshd.models.store import ModelStore
@@ -31,7 +32,8 @@ SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbour
 
 def remember_source(folder: Path, source: Source) -> None:
     """Note in a folder that is not installed yet where its tensors can be read again."""
-    (folder / SOURCE_FILE).write_text(json.dumps({"kind": source.kind, "place": source.place, "tag": source.tag}))
+    said = {"kind": source.kind, "place": source.place, "tag": source.tag, "mixture": source.mixture}
+    (folder / SOURCE_FILE).write_text(json.dumps(said))
 
 
 def repair_from_source(
@@ -42,7 +44,7 @@ def repair_from_source(
     source = _source_of(folder, repair.manifest)
     sizes = {tensor.name: tensor.size_bytes for tensor in repair.wanted()}
     if source.local:
-        pieces = _from_disk(source, sizes)
+        pieces = _from_disk(source, ModelStore(folder.parent), sizes)
     elif offline:
         raise ModelRefused("--offline forbids the hub")
     else:
@@ -61,16 +63,22 @@ def _source_of(folder: Path, manifest: Manifest) -> Source:
     name = manifest.spec.name
     if (folder / SOURCE_FILE).is_file():
         said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
-        return Source(said["kind"], name, said["place"], manifest.revision, tag=said["tag"])
+        return Source(
+            said["kind"], name, said["place"], manifest.revision, tag=said["tag"], mixture=said.get("mixture", "")
+        )
     if manifest.source.startswith("hub:"):  # it came from a neighbour, or an earlier version pulled it
-        return replace(recognise(name, quantised=manifest.spec.dtype in GGUF), revision=manifest.revision)
+        quantised = manifest.spec.dtype in GGUF
+        return replace(recognise(name, quantised=quantised), revision=manifest.revision, quantised=quantised)
     raise ModelRefused(f"it was made of {manifest.source.partition(':')[2]}, whose place is not known here")
 
 
-def _from_disk(source: Source, sizes: dict[str, int]) -> Iterator[tuple[str, bytes]]:
+def _from_disk(source: Source, store: ModelStore, sizes: dict[str, int]) -> Iterator[tuple[str, bytes]]:
     path = Path(source.place)
     if not path.exists():
         raise ModelRefused(f"{path} is gone")
+    if source.mixture:
+        yield from _quantised(source, path, store, sizes)
+        return
     if source.kind == "gguf":
         found = {tensor.name: tensor for tensor in open_gguf(path).tensors}
     else:
@@ -87,12 +95,27 @@ def _from_disk(source: Source, sizes: dict[str, int]) -> Iterator[tuple[str, byt
 def _from_hub(source: Source, store: ModelStore, sizes: dict[str, int]) -> Iterator[tuple[str, bytes]]:
     with store.new_folder() as scratch:
         repository = HubRepository(source.place, scratch, source.endpoint, source.revision)
+        if (source := with_mixture(source, repository)).mixture:
+            yield from _quantised(source, repository, store, sizes)
+            return
         places = find_places(repository, source.tag, scratch)
     for name, size in sizes.items():
         if name not in places or places[name].end - places[name].start != size:
             raise _has_another(source, name)
     wanted = sorted((places[name] for name in sizes), key=lambda place: (place.file.name, place.start))
     yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
+
+
+def _quantised(
+    source: Source, origin: Path | HubRepository, store: ModelStore, sizes: dict[str, int]
+) -> Iterator[tuple[str, bytes]]:
+    with store.new_folder() as scratch:
+        quantizer = Quantizer(origin, source.mixture, scratch)
+    made = {tensor.name: tensor.size_bytes for tensor in quantizer.model.tensors}
+    for name, size in sizes.items():
+        if made.get(name) != size:
+            raise _has_another(source, name)
+    return quantizer.pieces(sizes)
 
 
 def _has_another(source: Source, name: str) -> ModelRefused:

@@ -8,17 +8,18 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import UsageError
-from meshd.models.catalog import BUILT_IN, CATALOG, family_of, hub_names, listed, sizes_of
+from meshd.models.catalog import BUILT_IN, CATALOG, GGUF_SUFFIX, family_of, hub_names, listed, sizes_of
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import ascii_name, without_host
+from meshd.models.quantize.mixtures import mixture_named
 from meshd.vocabulary import is_model_name
 
 _CACHED: Final = "models--"
@@ -38,15 +39,18 @@ class Source:
     revision: str = ""  # of a repository: a branch, a tag or a commit
     endpoint: str | None = None  # the hub's address, if not the usual one
     quantised: bool = False  # a GGUF stays as it is
-    tag: str = ""  # which GGUF of a repository: `hub_tensors.gguf_models`
+    tag: str = ""  # which GGUF of a repository: `hub_choice.gguf_models`
+    mixture: str = ""  # the checkpoint at ``place`` is quantised to this, such as Q4_K_M
+    checkpoint: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
 
     @property
     def local(self) -> bool:
         return self.kind in ("folder", "gguf")
 
 
-def recognise(given: str, *, quantised: bool = False, known: Iterable[str] = ()) -> Source:
-    """The source that ``given`` means. ``quantised``: a short name means its GGUF. ``known``: names to suggest for a typo."""
+def recognise(given: str, *, quantised: bool = False, known: Collection[str] = ()) -> Source:
+    """The source that ``given`` means. ``quantised``: a short name means its GGUF, unless it ends in ``@dtype`` or is itself
+    among the ``known`` names, which are also suggested for a typo."""
     given = user_text.unquoted(given.strip())
     text = without_host(given)
     if not given or "\0" in text:
@@ -60,10 +64,19 @@ def recognise(given: str, *, quantised: bool = False, known: Iterable[str] = ())
             f"{given[:200]!r} is not on huggingface.co: download the model and give its path, or name a mirror in HF_ENDPOINT"
         )
     local = None if text.lower() == BUILT_IN else _on_disk(text)
-    source = local or _on_hub(text, quantised=quantised)
+    source = local or _on_hub(text, known, quantised=quantised)
     if source is None:
         raise UsageError(f"{given[:200]!r} cannot be pulled{_hint(text[:200], known)}")
     return source
+
+
+def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source:
+    """The checkpoint that ``given`` means, as the source of a GGUF in that ``mixture``."""
+    source, mixture = recognise(given, known=known), mixture_named(mixture)
+    if source.kind == "gguf" or source.tag:
+        raise UsageError(f"{given[:200]!r} is a GGUF already: --quantize takes a checkpoint of safetensors")
+    name = source.name if source.local else source.place
+    return replace(source, name=f"{name}:{mixture}", quantised=True, mixture=mixture)
 
 
 def fingerprint(source: Source) -> str:
@@ -74,19 +87,26 @@ def fingerprint(source: Source) -> str:
     return ascii([source.quantised, *sorted((name, its.st_size, its.st_mtime_ns) for name, its in files.items())])
 
 
-def _on_hub(text: str, *, quantised: bool) -> Source | None:
+def _on_hub(text: str, known: Collection[str], *, quantised: bool) -> Source | None:
     base, at, revision = text.partition("@")
     base = base.rstrip("/").removesuffix(":latest")  # Ollama's default tag
+    row, names = listed(base), hub_names(base)
+    if row is not None and revision in SAFETENSORS:
+        return _on_hub(base, known, quantised=False)
     if is_model_name(base) and revision in SAFETENSORS:
         raise UsageError(
             f"{text[:200]!r} is {base} computed in another dtype: pull {base}, and start with --model {text[:200]}"
         )
-    row, names = listed(base), hub_names(base) or (base,)
-    name = names[0] if quantised else names[-1]
+    name = names[0] if names else base
+    if row is not None and (not quantised or (row.name == BUILT_IN and BUILT_IN in known)):
+        name = row.repository
     place, _, tag = name.partition(":")
     if not is_model_name(name) or "/" not in place or (at and not _REVISION.fullmatch(revision)):
         return None
-    return Source("hub", BUILT_IN if row and row.name == BUILT_IN else name, place, revision, tag=tag)
+    if row is not None and row.name == BUILT_IN and not tag:
+        name = BUILT_IN
+    checkpoint = place.removesuffix(GGUF_SUFFIX) if names and place.endswith(GGUF_SUFFIX) and not revision else ""
+    return Source("hub", name, place, revision, tag=tag, checkpoint=checkpoint)
 
 
 def _on_disk(text: str) -> Source | None:

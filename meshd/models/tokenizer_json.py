@@ -80,7 +80,7 @@ def tokenizer_fault(folder: Path) -> str | None:
 
 def _from_vocab(folder: Path) -> Json:
     """Byte-level BPE from ``vocab.json`` (token -> id) and ``merges.txt`` (a pair a line, the first merged first)."""
-    vocab = _read_json(folder / _VOCAB_FILE)
+    vocab = read_json(folder / _VOCAB_FILE)
     tokens = sorted(vocab, key=lambda token: _id(vocab[token]))
     if [vocab[token] for token in tokens] != list(range(len(tokens))) or _SPACE not in vocab:
         raise ModelRefused(f"{_VOCAB_FILE} is not a vocabulary of byte-level BPE")
@@ -98,9 +98,9 @@ def _from_vocab(folder: Path) -> Json:
 
 
 def _pre_tokenizer(folder: Path, tokens: Iterable[str]) -> str:
-    kind = str(_read_json(folder / "tokenizer_config.json").get("tokenizer_class") or "").removesuffix("Fast")
+    kind = str(read_json(folder / "tokenizer_config.json").get("tokenizer_class") or "").removesuffix("Fast")
     if kind in _ANY_CLASS:
-        architecture = str(_read_json(folder / "config.json").get("model_type"))
+        architecture = str(read_json(folder / "config.json").get("model_type"))
         kind = "Qwen2Tokenizer" if architecture.startswith("qwen") else "GPT2Tokenizer"
     if kind not in _PRE_TOKENIZERS:
         raise ModelRefused(f"a {kind[:100]} without {TOKENIZER_FILE} is not supported")
@@ -140,13 +140,13 @@ def from_sentencepiece(folder: Path) -> tuple[Json, Json]:
 
 def _with_added(pipeline: Json, folder: Path) -> Json:
     """Include the added tokens, which older folders keep in a separate file."""
-    added = _read_json(folder / "added_tokens.json")
+    added = read_json(folder / "added_tokens.json")
     known = {token["content"] for token in pipeline["added_tokens"]}
     more = [added_token(_id(added[text]), text, special=False) for text in added if text not in known]
     return {**pipeline, "added_tokens": sorted([*pipeline["added_tokens"], *more], key=lambda token: token["id"])}
 
 
-def _read_json(path: Path) -> dict[str, Any]:
+def read_json(path: Path) -> dict[str, Any]:
     """A JSON object; an absent file is an empty one."""
     return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
 

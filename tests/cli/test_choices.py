@@ -15,7 +15,7 @@ def test_offers_follow_memory_and_engines():
         return [found[name] for name in ("smollm2-135m", "qwen3-4b", "qwen3-8b")]
 
     assert fits("torch") == ["this device", "the room", "7.4 GB short"]
-    assert fits("llama") == ["after meshd install torch", "this device", "the room"]
+    assert fits("llama") == ["this device", "this device", "the room"]
     assert fits()[1] == "after meshd install gguf"
 
 

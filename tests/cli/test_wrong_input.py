@@ -35,7 +35,7 @@ SLIPS = [
     ("run qwen3 4b", "'qwen3'", "qwen3-4b"),
     ("run llama3.2", "cannot be pulled", "org/name"),
     ("run llama3.2:1b", "Ollama's library", "its name and GGUF"),
-    ("run smolm2", "cannot be pulled", "did you mean smollm2-135m or smollm2-360m?"),
+    ("run smolm2", "cannot be pulled", "did you mean smollm2-135m or smollm2-360m or smollm2-1.7b?"),
     ("run gpt-4o", "cannot be pulled", "`meshd run` offers"),
     ("run why is the sky blue", "'why'", "quotes"),
     ("run ''", "not a model", "`meshd run` offers"),
@@ -139,8 +139,9 @@ def test_a_slip_gets_its_cause_and_cure(refusal, typed, cause, cure):
 @pytest.mark.parametrize(
     ("model", "extras", "cure"),
     [
-        ("smollm2-135m", [], "run `meshd install torch`\n"),
-        ("smollm2-135m", ["gguf"], "`meshd run smollm2-360m`"),
+        ("smollm2-135m", [], "run `meshd install gguf`\n"),
+        ("smollm2-135m@int8", [], "run `meshd install torch`\n"),
+        ("smollm2-135m@int8", ["gguf"], "`meshd run smollm2-135m`"),
         ("qwen3-0.6b", [], "meshd install gguf"),
         ("org/name", ["gguf"], "meshd install torch"),
         ("page.gguf", [], "meshd install gguf"),

@@ -23,6 +23,7 @@ class Hub(http.server.ThreadingHTTPServer):
         self.folder = folder
         self.cut: int | None = None
         self.damage = False
+        self.rot = ""  # a file whose last bytes come wrong
         self.ranges = True
         self.reasons = True
         self.storage = False
@@ -113,7 +114,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         if not body:
             return
-        rest = data[start:end]
+        rest = (data[:-2] + bytes(2) if path.name == self.server.rot else data)[start:end]
         if self.server.damage and path_is_weights(path.name):
             rest = rest[:-1] + bytes([rest[-1] ^ 1])
         if self.server.cut is not None and len(rest) > self.server.cut:

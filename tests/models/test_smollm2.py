@@ -1,4 +1,4 @@
-"""The built-in model as it lies in the store after ``meshd pull smollm2-135m``."""
+"""The built-in model as it lies in the store after ``meshd pull smollm2-135m@bf16``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def store() -> ModelStore:
 def model(store: ModelStore) -> StoredModel:
     found = store.find("smollm2-135m")
     if found is None:
-        pytest.skip("smollm2-135m is not in the store: meshd pull smollm2-135m")
+        pytest.skip("smollm2-135m is not in the store: meshd pull smollm2-135m@bf16")
     return found
 
 

@@ -40,13 +40,13 @@ ARCHITECTURES: Final = {
     "qwen3": "Qwen3ForCausalLM",
 }
 
-_OUTER_NAMES: Final = {
+OUTER_NAMES: Final = {
     "token_embd.weight": "model.embed_tokens.weight",
     "output_norm.weight": "model.norm.weight",
     "output.weight": "lm_head.weight",
 }
 
-_LAYER_NAMES: Final = {
+LAYER_NAMES: Final = {
     "attn_norm.weight": "input_layernorm.weight",
     "attn_q.weight": "self_attn.q_proj.weight",
     "attn_q.bias": "self_attn.q_proj.bias",
@@ -64,7 +64,7 @@ _LAYER_NAMES: Final = {
     "ffn_down.weight": "mlp.down_proj.weight",
 }
 
-_SAMPLING_NAMES: Final = {
+SAMPLING_NAMES: Final = {
     "temp": "temperature",
     "top_k": "top_k",
     "top_p": "top_p",
@@ -88,11 +88,11 @@ class GgufLayout:
 
     def checkpoint_name(self, gguf_name: str) -> str:
         """The tensor's name in a Hugging Face checkpoint. Raises ModelRefused for one that this architecture lacks."""
-        outer = _OUTER_NAMES.get(gguf_name)
+        outer = OUTER_NAMES.get(gguf_name)
         if outer is not None:
             return outer
         match = _LAYER.match(gguf_name)
-        inner = _LAYER_NAMES.get(match[2]) if match else None
+        inner = LAYER_NAMES.get(match[2]) if match else None
         if match is None or inner is None:
             raise ModelRefused(f"GGUF tensor {gguf_name!r} has no known place in architecture {self.architecture!r}")
         return f"model.layers.{int(match[1])}.{inner}"
@@ -281,7 +281,7 @@ def write_small_files(
             _write_json(target / "tokenizer.json", tokenizer[0], indent)
         _write_json(target / "tokenizer_config.json", tokenizer[1])
     generation = {key: value for key, value in config.items() if key.endswith("_token_id")}
-    for key, name in _SAMPLING_NAMES.items():
+    for key, name in SAMPLING_NAMES.items():
         value = metadata.get(f"general.sampling.{key}")
         if isinstance(value, int | float) and abs(value) < 1e9:
             generation[name] = round(value, 6)  # stored as float32

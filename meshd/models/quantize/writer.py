@@ -1,0 +1,221 @@
+"""Streams a checkpoint's weights through the quantiser, from a folder or from the hub.
+
+A few megabytes of rows are in memory at a time, and the checkpoint is never stored. The result goes straight into the files of
+the store, with a note of how far it has come, so an interrupted pull continues. Errors: ModelRefused, LocalError, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import shutil
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from itertools import groupby
+from math import prod
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from meshd import device, system
+from meshd.errors import ModelRefused
+from meshd.models.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
+from meshd.models.files import Progress
+from meshd.models.gguf.keep import stored_form
+from meshd.models.gguf.reader import GgufTensor
+from meshd.models.hub import DamagedDownload, HubRepository
+from meshd.models.hub_tensors import place_of, read_headers, read_places
+from meshd.models.quantize.blocks import quantize
+from meshd.models.quantize.conversion import Part, plan_conversion, size_of
+from meshd.models.quantize.mixtures import MIXTURES
+from meshd.models.shard import IncomingShard
+from meshd.models.sources import Source
+from meshd.models.spec import open_folder
+from meshd.vocabulary import LayerRange
+
+_CHUNK_WEIGHTS: Final = 1 << 19
+_MOST_THREADS: Final = 8
+_NOTE_EVERY_BYTES: Final = 64 << 20  # of the checkpoint: what a killed process or a power cut loses at most
+
+
+@dataclass(frozen=True, slots=True)
+class _Rows:
+    """Quantised rows of ``part``, which begin at ``offset`` in its tensor and were made of ``read_bytes``."""
+
+    part: Part
+    offset: int
+    data: bytes
+    read_bytes: int
+
+
+def with_mixture(source: Source, repository: HubRepository) -> Source:
+    """``source``, to be quantised here if its tag names a mixture and its repository has a checkpoint and no GGUF."""
+    mixture = source.tag.upper()
+    if source.quantised and mixture in MIXTURES and not repository.gguf_models() and repository.describe("config.json"):
+        return replace(source, name=f"{source.name.partition(':')[0]}:{mixture}", tag="", mixture=mixture)
+    return source
+
+
+class Quantizer:
+    """Quantises the checkpoint at ``origin``, a folder or a repository. ``scratch`` is an empty folder that outlives this."""
+
+    def __init__(self, origin: Path | HubRepository, mixture: str, scratch: Path) -> None:
+        self._origin = origin
+        if isinstance(origin, Path):
+            checkpoint = open_folder(origin).checkpoint
+            tensors = {tensor.name: tensor for tensor in checkpoint.need(checkpoint.names)}
+            files = [(origin / file).stat() for file in sorted({tensor.file for tensor in tensors.values()})]
+            folder, version = origin, repr([(its.st_size, its.st_mtime_ns) for its in files])
+        else:
+            for path in origin.fetch_small():
+                shutil.copyfile(path, scratch / path.name)
+            tensors = {tensor.name: tensor for tensor in read_headers(origin)}
+            folder, version = scratch, repr([remote.etag for remote in origin.weights()])
+        conversion = plan_conversion(folder, tensors, mixture, scratch)
+        self.model, self._parts = conversion.model, conversion.parts
+        self._key = hashlib.sha256(f"{version} {mixture}".encode()).hexdigest()[:16]
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the result."""
+        return sum(tensor.size_bytes for tensor in self.model.tensors)
+
+    def lacking_bytes(self, partial: Path) -> int:
+        """The disk space that `write` still needs."""
+        return self.size_bytes - sum(file.stat().st_size for file in (partial / self._key).glob("*.safetensors"))
+
+    def pieces(self, names: Collection[str]) -> Iterator[tuple[str, bytes]]:
+        """The bytes of the GGUF's tensors ``names``, each from its beginning to its end."""
+        parts = [part for part in self._parts if part.tensor.name in names]
+        return ((rows.part.tensor.name, rows.data) for rows in self._quantised(parts))
+
+    def complete(self, shard: IncomingShard, layers: LayerRange, tell: Progress) -> None:
+        """Make the tensors of ``layers`` that ``shard`` lacks. It checks them against the room's hashes."""
+        shard.require_room(layers)
+        wanted = {tensor.name: tensor for tensor in shard.wanted(layers)}
+        sizes = {tensor.name: tensor.size_bytes for tensor in self.model.tensors}
+        if other := [name for name, tensor in wanted.items() if sizes.get(name) != tensor.size_bytes]:
+            raise ModelRefused(f"the checkpoint gives another {other[0]!r} than the room's model has")
+        made, done, total = dict.fromkeys(wanted, 0), 0, sum(sizes[name] for name in wanted)
+        try:
+            for name, piece in self.pieces(wanted):
+                skipped = max(wanted[name].have_bytes - made[name], 0)
+                if piece[skipped:]:
+                    shard.write(name, made[name] + skipped, piece[skipped:])
+                made[name] += len(piece)
+                done += len(piece)
+                tell("quantize", done, total)
+        finally:
+            shard.pause()
+
+    def write(self, files: Mapping[str, Sequence[GgufTensor]], partial: Path, tell: Progress) -> Path:
+        """Complete ``files``, the tensors of each file of the store, in a folder inside ``partial``, and return that."""
+        folder = partial / self._key  # the work on another checkpoint or mixture is never continued
+        folder.mkdir(exist_ok=True)
+        note, places = folder / "done", _begin(folder, files)
+        parts = sorted(self._parts, key=lambda part: (part.source.file, part.source.start))
+        count = _noted(note, parts, places)
+        total, done = (sum(part.source.size_bytes for part in some) for some in (parts, parts[:count]))
+        noted, unflushed = done, set()
+        try:
+            for part, chunks in groupby(self._quantised(parts[count:]), lambda rows: rows.part):
+                if done - noted >= _NOTE_EVERY_BYTES:
+                    while unflushed:
+                        system.flush(unflushed.pop())
+                    note.write_text(str(count))
+                    noted = done
+                path, start = places[part.tensor.name]
+                with path.open("r+b") as file:
+                    for rows in chunks:
+                        file.seek(start + rows.offset)
+                        file.write(rows.data)
+                        done += rows.read_bytes
+                        tell("quantize", done, total)
+                unflushed.add(path)
+                count += 1
+        except (DamagedDownload, ModelRefused):
+            shutil.rmtree(folder)
+            raise
+        return folder
+
+    def _quantised(self, parts: Sequence[Part]) -> Iterator[_Rows]:
+        """The rows of ``parts`` in order. Threads quantise while this one reads."""
+        threads = max(1, min(device.cores(), _MOST_THREADS))
+        waiting: deque[Future[_Rows]] = deque()
+        with ThreadPoolExecutor(threads) as pool:
+            for chunk in _chunks(parts, self._read([part.source for part in parts])):
+                waiting.append(pool.submit(_quantise, *chunk))
+                if len(waiting) > 2 * threads:
+                    yield waiting.popleft().result()
+            yield from (future.result() for future in waiting)
+
+    def _read(self, tensors: Sequence[TensorInfo]) -> Iterator[bytes]:
+        """The bytes of ``tensors``. No piece belongs to two of them."""
+        origin = self._origin
+        if isinstance(origin, Path):
+            for each in tensors:
+                yield from GgufTensor(
+                    each.name, each.dtype, each.shape, origin / each.file, each.start, each.end
+                ).pieces()
+        else:
+            places = [place_of(origin, each) for each in tensors]
+            yield from (piece for _, piece in read_places(origin, places, checked=True))
+
+
+def _begin(folder: Path, files: Mapping[str, Sequence[GgufTensor]]) -> dict[str, tuple[Path, int]]:
+    """Write the files' headers, and return each tensor's file and position."""
+    places = {}
+    for name, tensors in files.items():
+        (folder / name).touch()
+        with (folder / name).open("r+b") as file:
+            at = file.write(encode_header(map(stored_form, tensors)))
+        for tensor in tensors:
+            places[tensor.name] = folder / name, at
+            at += tensor.size_bytes
+    return places
+
+
+def _noted(note: Path, parts: Sequence[Part], places: Mapping[str, tuple[Path, int]]) -> int:
+    """How many of ``parts`` an earlier pull has written, if its files are still there."""
+
+    def is_there(part: Part) -> bool:
+        path, start = places[part.tensor.name]
+        return path.stat().st_size >= start + part.offset + size_of(prod(part.source.shape), part.tensor.kind)
+
+    with contextlib.suppress(OSError, ValueError):
+        count = int(note.read_text())
+        if 0 <= count <= len(parts) and all(map(is_there, parts[:count])):
+            return count
+    return 0
+
+
+def _chunks(parts: Sequence[Part], pieces: Iterator[bytes]) -> Iterator[tuple[Part, int, bytearray]]:
+    """Each part in chunks of whole rows and heads, with the number of weights before each chunk."""
+    held = bytearray()
+    for part in parts:
+        shape, width = part.source.shape, DTYPE_BYTES[part.source.dtype]
+        unit = shape[-1] * (part.head_rows or 1) if len(shape) > 1 else shape[0]
+        step = max(_CHUNK_WEIGHTS // unit, 1) * unit
+        for before in range(0, prod(shape), step):
+            size = min(step, prod(shape) - before) * width
+            while len(held) < size:
+                held += next(pieces)
+            yield part, before, held[:size]
+            del held[:size]
+
+
+def _quantise(part: Part, before: int, data: bytearray) -> _Rows:
+    source, kind = part.source, part.tensor.kind
+    if source.dtype == "BF16":  # numpy lacks it: it is the upper half of a float32
+        values = (np.frombuffer(data, "<u2").astype(np.uint32) << 16).view(np.float32)
+    else:
+        values = np.frombuffer(data, f"<f{DTYPE_BYTES[source.dtype]}").astype(np.float32)
+    if not np.isfinite(values).all():
+        raise ModelRefused(f"{source.file}: tensor {source.name!r} has values that are not finite")
+    columns = prod(source.shape[1:])
+    if part.head_rows:
+        values = values.reshape(-1, 2, part.head_rows // 2, columns).swapaxes(1, 2)
+    return _Rows(part, part.offset + size_of(before, kind), quantize(values.reshape(-1, columns), kind), len(data))
