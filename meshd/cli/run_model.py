@@ -50,7 +50,7 @@ from meshd.client import Client, NoEntry
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import listed, name_to_pull
+from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, without_host
 from meshd.vocabulary import MB, is_model_name
@@ -331,7 +331,7 @@ class Launch:
                 raise LocalError(
                     f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`"
                 )
-            wanted = name_to_pull(base + suffix) if named else base
+            wanted = base + suffix if listed(base) else base
             model = models.fetch(wanted, self._store, accept=partial(self._accept, base), reuse=True)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.means(), engine), model.name, engine)

@@ -117,7 +117,7 @@ def pull(
         held, source = (_imported(source, store, receipt), source) if source.local else _held(source, store)
         repository = _repository(source, store, warn) if source.kind == "hub" else None
         if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
-            source = _with_tag(source, repository, warn)
+            source = _with_tag(source, repository, store, warn)
             held, source = _held(source, store)
         if held is not None and not _intact(held, layers, endpoint, tell, warn):
             lacking, held = held, None
@@ -258,11 +258,18 @@ def _partial(source: Source, store: ModelStore) -> Path:
     return store.partial(f"{source.place} {source.endpoint or ''}")
 
 
-def _with_tag(source: Source, repository: HubRepository, warn: Callable[[str], None]) -> Source:
+def _with_tag(source: Source, repository: HubRepository, store: ModelStore, warn: Callable[[str], None]) -> Source:
     """The source with its GGUF tag resolved to the canonical name."""
     if source.mixture:
         raise ModelRefused(f"{source.place} has only GGUF files, and --quantize takes a checkpoint: leave it out")
     if (made := with_mixture(source, repository)).mixture:
+        try:
+            _weight_bytes(made, repository, store)
+        except ModelRefused as error:
+            raise ModelNotFound(
+                f"{source.place} has no GGUF files, and meshd cannot make one ({error.message}); "
+                f"take {source.place} alone, or look for {source.place}-GGUF"
+            ) from error
         warn(f"{source.place} has no GGUF, so its checkpoint is quantised to {made.mixture} here")
         return made
     models, tag = repository.gguf_models(), repository.choose_gguf(source.tag)

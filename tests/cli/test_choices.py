@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshd.cli.bring_up import _on_node
 from meshd.cli.choices import Means, choices
 from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
-from meshd.cli.run_model import _load
 
 
 def test_offers_follow_memory_and_engines():
@@ -69,5 +69,5 @@ def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
         "/mesh/peers": {"self": None, "peers": []},
         "/mesh/hive?model=m": {"model": "m", "status": "healthy"},
     }
-    assert _load(SimpleNamespace(get=documents.get), "m", keep=False) == "m"
+    assert _on_node(SimpleNamespace(get=documents.get), "m", here=False, keep=False) == "m"
     assert capsys.readouterr().err == f"other nodes answer; {note}\n"

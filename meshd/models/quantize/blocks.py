@@ -191,7 +191,7 @@ def _levels(x: Array, scale: Array, low: int, high: int) -> Array:
 def _pack(values: Array, bits: int, apart: int) -> Array:
     """The lowest ``bits`` of ``values``. Those that share a byte lie ``apart`` from each other in their row."""
     fields = (values & (1 << bits) - 1).reshape(len(values), -1, 8 // bits, apart)
-    shifts = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
+    shifts: Array = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
     return np.bitwise_or.reduce(fields << shifts, axis=2).reshape(len(values), -1)
 
 

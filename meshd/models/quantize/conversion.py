@@ -8,7 +8,7 @@ because it determines the model's digest. Errors: ModelRefused naming the archit
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -51,7 +51,7 @@ Shape = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class SourcePart:
     """A tensor of the checkpoint, which becomes the bytes of ``tensor`` from ``offset`` on. Only experts share a tensor.
 
     ``head_rows`` is the size of a head whose rows are interleaved, else 0: llama.cpp rotates neighbours where transformers
@@ -69,18 +69,21 @@ class Conversion:
     """``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them."""
 
     model: Gguf
-    parts: tuple[Part, ...]
+    parts: tuple[SourcePart, ...]
 
 
-def plan_conversion(folder: Path, tensors: Mapping[str, TensorInfo], mixture: str, scratch: Path) -> Conversion:
-    """The conversion of a checkpoint with these ``tensors``, whose small files are in ``folder``. ``scratch`` gets the one tensor
-    that is computed from the config."""
+def plan_conversion(
+    folder: Path, read_headers: Callable[[], Iterable[TensorInfo]], mixture: str, scratch: Path
+) -> Conversion:
+    """The conversion of a checkpoint whose small files are in ``folder``. Its headers are read once those are accepted.
+    ``scratch`` gets the one tensor that is computed from the config."""
     config = _Config(read_json(folder / "config.json"))
-    sources = {each.name: each for tensor in tensors.values() for each in _as_usual(tensor)}
+    keys = _general_keys(folder, config, mixture) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
+    sources = {each.name: each for tensor in read_headers() for each in _as_usual(tensor)}
     tied = "lm_head.weight" not in sources and bool(config.given.get("tie_word_embeddings", True))
     build = Build(config.architecture, config.layers, config.heads // config.kv_heads, config.experts, tied)
     made: list[GgufTensor] = []
-    parts: list[Part] = []
+    parts: list[SourcePart] = []
     for name, names, shape in _expected(config, tied=tied):
         if name.endswith(".bias") and names[0] not in sources:
             continue
@@ -90,14 +93,13 @@ def plan_conversion(folder: Path, tensors: Mapping[str, TensorInfo], mixture: st
         made.append(GgufTensor(name, kind, whole, scratch, start, start + size * len(names)))
         rotated = config.architecture == "llama" and name.split(".")[-2] in ("attn_q", "attn_k")
         for number, source in enumerate(names):
-            parts.append(Part(_take(sources, source, shape), made[-1], number * size, config.head * rotated))
+            parts.append(SourcePart(_take(sources, source, shape), made[-1], number * size, config.head * rotated))
     if left := [name for name in sources if not name.endswith("rotary_emb.inv_freq")]:
         raise ModelRefused(f"tensor {left[0]!r} has no place in llama.cpp's architecture {config.architecture!r}")
     if config.rope_type == "llama3":
         file = scratch / ROPE_FACTORS
         size = file.write_bytes(np.array(_rope_factors(config), "<f4").tobytes())
         made.append(GgufTensor(ROPE_FACTORS, "F32", (config.head // 2,), file, 0, size))
-    keys = _general_keys(folder, config, mixture) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
     metadata, types = ({key: entry[at] for key, entry in keys.items()} for at in (1, 0))
     return Conversion(Gguf(metadata, types, tuple(made), 0), tuple(parts))
 

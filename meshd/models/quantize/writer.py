@@ -29,7 +29,7 @@ from meshd.models.gguf.reader import GgufTensor
 from meshd.models.hub import DamagedDownload, HubRepository
 from meshd.models.hub_tensors import place_of, read_headers, read_places
 from meshd.models.quantize.blocks import quantize
-from meshd.models.quantize.conversion import Part, plan_conversion, size_of
+from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.shard import IncomingShard
 from meshd.models.sources import Source
@@ -45,7 +45,7 @@ _NOTE_EVERY_BYTES: Final = 64 << 20  # of the checkpoint: what a killed process 
 class _Rows:
     """Quantised rows of ``part``, which begin at ``offset`` in its tensor and were made of ``read_bytes``."""
 
-    part: Part
+    part: SourcePart
     offset: int
     data: bytes
     read_bytes: int
@@ -66,15 +66,15 @@ class Quantizer:
         self._origin = origin
         if isinstance(origin, Path):
             checkpoint = open_folder(origin).checkpoint
-            tensors = {tensor.name: tensor for tensor in checkpoint.need(checkpoint.names)}
-            files = [(origin / file).stat() for file in sorted({tensor.file for tensor in tensors.values()})]
-            folder, version = origin, repr([(its.st_size, its.st_mtime_ns) for its in files])
+            tensors = checkpoint.need(checkpoint.names)
+            conversion = plan_conversion(origin, lambda: tensors, mixture, scratch)
+            files = [(origin / file).stat() for file in sorted({tensor.file for tensor in tensors})]
+            version = repr([(its.st_size, its.st_mtime_ns) for its in files])
         else:
             for path in origin.fetch_small():
                 shutil.copyfile(path, scratch / path.name)
-            tensors = {tensor.name: tensor for tensor in read_headers(origin)}
-            folder, version = scratch, repr([remote.etag for remote in origin.weights()])
-        conversion = plan_conversion(folder, tensors, mixture, scratch)
+            conversion = plan_conversion(scratch, lambda: read_headers(origin), mixture, scratch)
+            version = repr([remote.etag for remote in origin.weights()])
         self.model, self._parts = conversion.model, conversion.parts
         self._key = hashlib.sha256(f"{version} {mixture}".encode()).hexdigest()[:16]
 
@@ -119,7 +119,7 @@ class Quantizer:
         parts = sorted(self._parts, key=lambda part: (part.source.file, part.source.start))
         count = _noted(note, parts, places)
         total, done = (sum(part.source.size_bytes for part in some) for some in (parts, parts[:count]))
-        noted, unflushed = done, set()
+        noted, unflushed = done, set[Path]()
         try:
             for part, chunks in groupby(self._quantised(parts[count:]), lambda rows: rows.part):
                 if done - noted >= _NOTE_EVERY_BYTES:
@@ -141,7 +141,7 @@ class Quantizer:
             raise
         return folder
 
-    def _quantised(self, parts: Sequence[Part]) -> Iterator[_Rows]:
+    def _quantised(self, parts: Sequence[SourcePart]) -> Iterator[_Rows]:
         """The rows of ``parts`` in order. Threads quantise while this one reads."""
         threads = max(1, min(device.cores(), _MOST_THREADS))
         waiting: deque[Future[_Rows]] = deque()
@@ -178,10 +178,10 @@ def _begin(folder: Path, files: Mapping[str, Sequence[GgufTensor]]) -> dict[str,
     return places
 
 
-def _noted(note: Path, parts: Sequence[Part], places: Mapping[str, tuple[Path, int]]) -> int:
+def _noted(note: Path, parts: Sequence[SourcePart], places: Mapping[str, tuple[Path, int]]) -> int:
     """How many of ``parts`` an earlier pull has written, if its files are still there."""
 
-    def is_there(part: Part) -> bool:
+    def is_there(part: SourcePart) -> bool:
         path, start = places[part.tensor.name]
         return path.stat().st_size >= start + part.offset + size_of(prod(part.source.shape), part.tensor.kind)
 
@@ -192,7 +192,7 @@ def _noted(note: Path, parts: Sequence[Part], places: Mapping[str, tuple[Path, i
     return 0
 
 
-def _chunks(parts: Sequence[Part], pieces: Iterator[bytes]) -> Iterator[tuple[Part, int, bytearray]]:
+def _chunks(parts: Sequence[SourcePart], pieces: Iterator[bytes]) -> Iterator[tuple[SourcePart, int, bytearray]]:
     """Each part in chunks of whole rows and heads, with the number of weights before each chunk."""
     held = bytearray()
     for part in parts:
@@ -207,7 +207,7 @@ def _chunks(parts: Sequence[Part], pieces: Iterator[bytes]) -> Iterator[tuple[Pa
             del held[:size]
 
 
-def _quantise(part: Part, before: int, data: bytearray) -> _Rows:
+def _quantise(part: SourcePart, before: int, data: bytearray) -> _Rows:
     source, kind = part.source, part.tensor.kind
     if source.dtype == "BF16":  # numpy lacks it: it is the upper half of a float32
         values = (np.frombuffer(data, "<u2").astype(np.uint32) << 16).view(np.float32)
