@@ -252,6 +252,15 @@ class Residence(Struct, frozen=True, array_like=True):
     idle: bool = False  # the room does not cover the model, and would for a request
 
 
+CAPABILITY_VERSION: Final = 2
+"""What this node understands. Raise it when peers must treat older nodes differently.
+
+* 0: plain steps.
+* 1: `Offer.guides`.
+* 2: `Offer.follows_turns`.
+"""
+
+
 @dataclass(frozen=True, slots=True)
 class Offer:
     """One model as a node serves it. ``layers`` is set only while they can be run.
@@ -268,7 +277,7 @@ class Offer:
     generation: int = 0
     loading: Loading | None = None
     layout: str = ""  # the format of its KV copies; "": it neither sends nor keeps any
-    guides: bool = False  # as an exit, it draws under constraints and scores prompts
+    capability_version: int = 0  # see `CAPABILITY_VERSION`
     residence: Residence | None = None  # only in a room where some node shares its memory among models
     age_s: float | None = None  # only while another digest has this name: how long it had been served by then
     own_capability: Capability | None = None  # only beside other offers: these two stand for the advert's
@@ -277,6 +286,16 @@ class Offer:
         False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
     )
     kv_tokens: int = 0  # the longest session that its layers hold; 0: a released node, which does not say
+
+    @property
+    def guides(self) -> bool:
+        """As an exit, it draws under constraints and scores prompts."""
+        return self.capability_version >= 1
+
+    @property
+    def follows_turns(self) -> bool:
+        """It computes the earlier answers in a prompt as answers, and caches its own."""
+        return self.capability_version >= 2
 
     @property
     def assigned(self) -> LayerRange | None:

@@ -84,6 +84,7 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
         deadline_s=None if whole_s is None else max(0.0, whole_s - asked.waited_s),
         tenant=asked.tenant,
         drafts=drafts,
+        answers=owner.text.template.turns.answers(source.ids),
     )
     return ParsedRequest(request, stops, stream)
 

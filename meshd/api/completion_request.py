@@ -168,6 +168,7 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
     constrained = wish.grammar or bias or min_tokens
     echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in wish.prompts]
     held = most_answer_tokens(echoed, n, wish.logprobs, stream=fields.flag("stream"))
+    scored = fields.flag("echo") and wish.logprobs is not None
     generations = tuple(
         GenerationRequest(
             prompt=prompt,
@@ -177,9 +178,11 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
             sticky=node.sticky,
             tenant=tenant,
             constraint=Constraint(wish.grammar, bias, min_tokens, tuple(sorted(ends))) if constrained else None,
-            score_prompt=fields.flag("echo") and wish.logprobs is not None,
+            score_prompt=scored,
+            answers=answers,
         )
         for prompt in map(tuple, wish.prompts)
+        for answers in [None if scored else owner.text.template.turns.answers(prompt)]
         for choice in range(n)
     )
     least = min(generation.max_tokens for generation in generations)

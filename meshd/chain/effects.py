@@ -12,7 +12,7 @@ from meshd.chain.recovery import Swap
 from meshd.chain.request import Recovery
 from meshd.chain.transcript import Transcript
 from meshd.errors import MeshdError
-from meshd.inference.engine import Choice, Opening, Restore, Run
+from meshd.inference.engine import Choice, Computed, Opening, Restore, Run
 from meshd.vocabulary import LayerRange, NodeId, Route, SessionId
 
 
@@ -66,6 +66,7 @@ class Forget(Struct, frozen=True):
     """The session is over here: drop the engine's state, stop its computations."""
 
     session: SessionId
+    computed: Computed | None = None
 
 
 HopEffect = Send | Begin | Compute | ReadLog | TakeOver | Forget

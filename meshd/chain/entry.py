@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import trio
 
+from meshd.chain.affinity import goes_back
 from meshd.chain.context import AnnouncedContext, best_route
 from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
@@ -64,7 +65,7 @@ from meshd.links.interface import Links
 from meshd.routing.bandit import label
 from meshd.routing.planner import PlannedRoute, Planner
 from meshd.signals import Signal
-from meshd.vocabulary import ModelSpec, NodeId, SessionId
+from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 
 log = logging.getLogger(__name__)
 
@@ -323,17 +324,21 @@ class Entry:
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
-        ids = [*request.prompt, *request.forced]
-        if self.states is not None and request.forced and not request.pinned and len(ids) >= ASKED_TOKENS:
-            # A resume goes where its state is.
-            wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids))
-            route = await self.states.route_to(answer.spec, wanted)
-            self._unfinished.keep(_prompt_hash(request, answer.spec), route)
-        planned = await self._plan(answer, request)
+        planned = await self._plan(answer, request, await self._locate(answer.spec, request))
         answer.started(planned)
         request = replace(request, deadline_s=answer.left_s())
         core, reason = await self._run_session(answer, request, session, planned)
         answer.put(self._finished(answer, core, planned, reason))
+
+    async def _locate(self, spec: ModelSpec, request: GenerationRequest) -> tuple[Route, int]:
+        """`StateSource.route_to`, for a resume, and for a chat's next turn in a room that has a choice of routes."""
+        ids, answers = [*request.prompt, *request.forced], request.answers or ()
+        held = sum(len(one.advert.offer.layers or ()) for one in self._parts.roster.directory.holders(spec.digest))
+        worth = (request.forced and len(ids) >= ASKED_TOKENS) or (answers and held > spec.num_layers)
+        if self.states is None or request.pinned or not worth:
+            return (), 0
+        wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids), answers=answers)
+        return await self.states.route_to(spec, wanted)
 
     async def _session_a_token(self, answer: _Answer) -> None:
         request = answer.request
@@ -351,20 +356,33 @@ class Entry:
                 answer.put(self._finished(answer, core, planned, reason))
                 return
 
-    async def _plan(self, answer: _Answer, request: GenerationRequest) -> PlannedRoute:
+    async def _plan(
+        self, answer: _Answer, request: GenerationRequest, located: tuple[Route, int] = ((), 0)
+    ) -> PlannedRoute:
         """Return a route. Wait up to a second for a pending proof, and until the deadline for loading layers."""
-        parts, spec = self._parts, answer.spec
+        spec = answer.spec
         give_up = trio.current_time() + PENDING_S
         while True:
             now = trio.current_time()
             try:
-                planned = self._begun_route(answer, request) or parts.planner.choose(
-                    parts.roster.directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now
-                )
+                planned = self._choose(spec, request, *located, now)
                 return self._with_guided_exit(planned, spec, now) if request.guided else planned
             except StageUnavailable as error:
                 self._wait_or_raise(answer, error, now, proven_by=give_up)
             await trio.sleep(RETRY_S)
+
+    def _choose(
+        self, spec: ModelSpec, request: GenerationRequest, warm: Route, cached: int, now: float
+    ) -> PlannedRoute:
+        """A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster."""
+        directory, begun = self._parts.roster.directory, self._unfinished.take(_prompt_hash(request, spec))
+        if not request.pinned and (found := self._if_usable(spec, warm if request.forced else begun)):
+            return found
+        chosen = self._parts.planner.choose(directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now)
+        sizes = {"rows": len(request.prompt), "cached": cached, "max_tokens": request.max_tokens}
+        if warm != chosen.hops and goes_back(directory, warm, chosen.hops, **sizes):
+            return self._if_usable(spec, warm) or chosen
+        return chosen
 
     def _with_guided_exit(self, planned: PlannedRoute, spec: ModelSpec, now: float) -> PlannedRoute:
         """Return ``planned``, or another route if its exit reads no guides. Raises StageUnavailable."""
@@ -407,10 +425,9 @@ class Entry:
                 f"the request's deadline came while nodes load layers {layers}, {progress * 100:.0f} %"
             )
 
-    def _begun_route(self, answer: _Answer, request: GenerationRequest) -> PlannedRoute | None:
-        """Return the route on which an earlier try computed part of this prompt, if still usable."""
-        spec, begun = answer.spec, self._unfinished.take(_prompt_hash(request, answer.spec))
-        if not begun or request.pinned:
+    def _if_usable(self, spec: ModelSpec, begun: Route) -> PlannedRoute | None:
+        """Return a route that has state of the request, if it is still usable."""
+        if not begun:
             return None
         directory = self._parts.roster.directory
         for hop in begun:
@@ -426,6 +443,9 @@ class Entry:
         parts, spec, began = self._parts, answer.spec, trio.current_time()
         # Released exits of the rehearsal model leave a window's own tokens out of its penalties.
         drafted = request.drafts and not (request.sampling.needs_history and spec.dtype == "hash")
+        offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
+        if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
+            request = replace(request, answers=None)
         core = Session(
             session,
             parts.self_id,
@@ -434,7 +454,12 @@ class Entry:
             num_layers=spec.num_layers,
             route=planned.hops,
             replicas=DirectoryReplicas(
-                parts.planner, parts.roster.current, spec.digest, planned.hops, guided=request.guided
+                parts.planner,
+                parts.roster.current,
+                spec.digest,
+                planned.hops,
+                guided=request.guided,
+                answers=bool(request.answers),
             ),
             now=began,
             drafts=parts.drafts(request) if parts.drafts and drafted else None,

@@ -21,9 +21,11 @@ Times are monotonic seconds.
 from __future__ import annotations
 
 import math
+import struct
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Final
 
 from msgspec import Struct, structs
@@ -34,6 +36,7 @@ from meshd.chain.guide import Guide
 from meshd.chain.messages import MAX_STANDBYS, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
+from meshd.inference.schedule import same_ids
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 # --- held steps -------------------------------------------------------------------------------------------------------
@@ -65,6 +68,11 @@ class HeldSteps:
             self.sure += 1
         return self.have >= step.start
 
+    def confirmed(self, ids: bytes) -> int:
+        """How many positions hold the final ``ids`` (int32). No step follows an answer's last window to confirm it."""
+        drafts = self._guess[len(self._guess) - (self.have - self.sure) :]
+        return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
+
     def ran(self, step: Step) -> None:
         """The step's rows were computed."""
         self.have, self._guess = step.end, step.guess
@@ -89,6 +97,12 @@ MAX_OWED: Final = 8  # needs from downstream that wait for a fill from upstream
 FILL_ROWS: Final = 256  # rows in one Fill
 NEED_ROWS: Final = 16 * FILL_ROWS  # per Need: its fills are sent at once and must fit the send queue
 NEED_AGAIN_S: Final = 1.0  # first retry of an unanswered Need; exponential backoff
+
+
+def fill_pieces(need: Need) -> list[tuple[int, int]]:
+    """The start and length of each fill. They end on a fixed grid, because a block that is cut would round differently."""
+    grid = range(need.have - need.have % FILL_ROWS + FILL_ROWS, need.upto, FILL_ROWS)
+    return [(start, end - start) for start, end in pairwise([need.have, *grid, need.upto])]
 
 
 class _Queued(Struct, frozen=True):
@@ -159,6 +173,13 @@ class HopSession:
     def final(self) -> int:
         """The number of positions that are not drafts."""
         return self._held.sure
+
+    @property
+    def reusable(self) -> int:
+        """The number of positions that a later request may begin with, when this one has ended."""
+        if not self.transcript.chat:
+            return min(self.final, self.transcript.prompt_len)
+        return self.final if self.computing else self._held.confirmed(self.transcript.ids)
 
     @property
     def reserved(self) -> int:
@@ -318,8 +339,7 @@ class HopSession:
         size = len(rows) // (need.upto - need.have)
         return [
             Send(source, Fill(need.session, need.attempt, need.seq, need.layers, start, n, rows[a : a + n * size]))
-            for start in range(need.have, need.upto, FILL_ROWS)
-            for n in [min(FILL_ROWS, need.upto - start)]
+            for start, n in fill_pieces(need)
             for a in [(start - need.have) * size]
         ]
 
@@ -423,7 +443,14 @@ class HopSession:
     def _take_over(self, step: Step) -> TakeOver:
         self._restoring, self.copy_ends = next(self._tickets), 0
         ask = Restore(
-            self.session, self.layers, self.session, self.final, step.start, step.plan.prompt_len, step.reserve_tokens
+            self.session,
+            self.layers,
+            self.session,
+            self.final,
+            step.start,
+            step.plan.prompt_len,
+            step.reserve_tokens,
+            answers=step.plan.answers,
         )
         return TakeOver(self.session, self.layers, self._restoring, ask)
 
@@ -441,6 +468,7 @@ class HopSession:
             reserve_tokens=step.reserve_tokens,
             sampling=plan.sampling if last else None,
             history=step.history if last else (),
+            answers=plan.answers if step.start < plan.prompt_len else (),
         )
         if last and (guide := step.guide) is not None:
             run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
@@ -457,6 +485,7 @@ class HopSession:
             prompt_len=shape.plan.prompt_len,
             rows=fill.rows,
             reserve_tokens=shape.reserve_tokens,
+            answers=shape.plan.answers,
         )
         return self._start(fill, run)
 
@@ -528,7 +557,7 @@ class HopSession:
         if want.next >= want.upto:  # the rows turned out to be held in the meantime
             self._want = None
             return self._go(now)
-        want.asked = min(want.upto, want.next + NEED_ROWS)
+        want.asked = min(want.upto, want.next - want.next % FILL_ROWS + NEED_ROWS)
         return [Send(want.source, Need(self.session, *want.key, self.layers, want.next, want.origin, want.asked))]
 
     def _read(self, need: Need, source: NodeId) -> ReadLog:

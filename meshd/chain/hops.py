@@ -47,7 +47,7 @@ from meshd.chain.messages import (
     Transcribe,
 )
 from meshd.chain.transcript import Transcript
-from meshd.inference.engine import Opening, Ran
+from meshd.inference.engine import Computed, Ran
 from meshd.signals import Signal
 from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
 
@@ -124,6 +124,16 @@ class _SessionHops:
     @property
     def has_rows(self) -> bool:
         return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
+
+    def computed(self) -> Computed | None:
+        """What the engine may cache; None: the prompt that it was asked for."""
+        known = self.transcript
+        if known.foreign:
+            return Computed()
+        if not known.chat or not self.hops:
+            return None
+        final = tuple((layers, hop.reusable) for layers, hop in self.hops.items())
+        return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
 
 
 class HopTable:
@@ -303,9 +313,9 @@ class HopTable:
         state = self._sessions.setdefault(ask.session, _SessionHops(source, ask.rank, now))
         if state.entry != source or layers in state.hops:
             return freed
-        wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids)
+        wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids, answers=ask.answers)
         state.transcript.extend(wanted)
-        opening = Opening(ask.session, layers, ask.tenant, ask.ids[: 4 * wanted.prompt_len], ask.reserve_tokens)
+        opening = wanted.opening(ask.session, layers, ask.reserve_tokens)
         return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted)]
 
     def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
@@ -342,6 +352,8 @@ class HopTable:
         if step.attempt > hop.attempt:
             hop.copy_ends = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
+        if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
+            state.transcript.foreign = state.transcript.foreign or source
         hop.windows = self.held is not None and self.held.windows
         return [*freed, *hop.step(step, source, now)]
 
@@ -409,7 +421,7 @@ class HopTable:
         if going := self._longest_silent(now, beside=state):
             effects = self._forget(going)
         elif last := self._last_after(job.session, state.rank, holders):
-            effects = [*self._preempt(last), Forget(last)]
+            effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
         else:
@@ -488,13 +500,15 @@ class HopTable:
         return [min(silent)[1]] if silent else []
 
     def _forget(self, sessions: Iterable[SessionId]) -> list[Effect]:
+        effects: list[Effect] = []
         for session in sessions:
             state = self._sessions.pop(session)
+            effects.append(Forget(session, state.computed()))
             self.computing -= state.computing
             for hop in state.hops.values():
                 self.ended.emit(hop)
             self._stop_waiting(session)
-        return [Forget(session) for session in sessions]
+        return effects
 
     def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
         if state is None or (

@@ -31,6 +31,7 @@ from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, Sampling
+from meshd.inference.schedule import Answers
 from meshd.links.codec import (
     Count,
     Finite,
@@ -71,7 +72,8 @@ class Plan(Struct, frozen=True, dict=True):
     of bytes in every step. Both ends cache it: the sender its encoded bytes, the receiver the decoded object.
 
     ``rank`` orders sessions when a hop is full (`places.py`); it is 0 if a released node made or passed on the plan. ``queues``:
-    the entry has found no other replica, so a hop without memory keeps the step until it has some.
+    the entry has found no other replica, so a hop without memory keeps the step until it has some. ``answers``
+    belongs to the schedule (`inference/schedule.py`); a released node neither reads it nor passes it on.
     """
 
     session: HexSessionId
@@ -85,6 +87,7 @@ class Plan(Struct, frozen=True, dict=True):
     sampling: Sampling
     rank: _Rank = 0
     queues: bool = False
+    answers: Answers = ()
 
     @cached_property
     def onward(self) -> Plan:
@@ -95,7 +98,9 @@ class Plan(Struct, frozen=True, dict=True):
     def packed(self) -> bytes:
         """The encoded plan, without the fields that have their defaults."""
         fields = {
-            name: value for name, value in structs.asdict(self).items() if value or name not in ("rank", "queues")
+            name: value
+            for name, value in structs.asdict(self).items()
+            if value or name not in ("rank", "queues", "answers")
         }
         return pack({**fields, "route": [_flat(hop) for hop in self.route]})
 
@@ -363,7 +368,7 @@ class Open(_OfAttempt, frozen=True):
 
     KIND = "chain.open"
     BODY = "ids"
-    SPARSE = ("answered", "rank")
+    SPARSE = ("answered", "rank", "answers")
 
     hop: Hop
     digest: _Name
@@ -372,17 +377,20 @@ class Open(_OfAttempt, frozen=True):
     ids: bytes = b""
     answered: Position = 0  # the last ids are those of a resumed answer; only for hops that have a layout
     rank: _Rank = 0  # as in `Plan`
+    answers: Answers = ()  # as in `Plan`; they travel as bytes, because a head's lists are short
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4 or 4 * self.answered > len(self.ids):
             raise ValueError("ids: not a whole number of int32, or fewer than were answered")
 
     def to_wire(self) -> object:
-        return structs.replace(self, hop=_flat(self.hop))
+        return structs.replace(self, hop=_flat(self.hop), answers=pack(self.answers) if self.answers else b"")
 
     @classmethod
     def from_wire_untrusted(cls, fields: dict[str, Any]) -> dict[str, Any]:
-        return {**fields, "hop": _hop_untrusted(fields.get("hop"))}
+        packed = convert_untrusted(fields.get("answers", b""), bytes)
+        answers = unpack_untrusted(packed, Answers) if packed else ()
+        return {**fields, "hop": _hop_untrusted(fields.get("hop")), "answers": answers}
 
 
 class Opened(_OfAttempt, frozen=True):
@@ -397,7 +405,8 @@ class Opened(_OfAttempt, frozen=True):
 
 
 class Transcribe(Packed, frozen=True):
-    """The entry's final tokens, so that a resume can find the hop's state. Only for hops that have a layout."""
+    """The entry's final tokens, so that a resume or a chat's next turn can find the hop's state. Only for hops that have a
+    layout or follow turns."""
 
     KIND = "chain.transcribe"
 

@@ -42,6 +42,10 @@ class Replicas(Protocol):
         """Whether the node replicates its state, and so knows the messages for that."""
         ...
 
+    def follows_turns(self, node: NodeId) -> bool:
+        """`Offer.follows_turns`."""
+        ...
+
     def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
         """Note where the copies of the hop ``layers`` are. `replace` prefers those nodes."""
         ...
@@ -110,7 +114,8 @@ def reroute(
         hops += found
         for old in group:
             to = next(hop.node_id for hop in found if hop.layers.end > old.layers.start)
-            exact = replicas.arith(old.node_id) == replicas.arith(to)
+            heirs = (hop for hop in found if hop.layers.overlaps(old.layers))
+            exact = all(replicas.arith(hop.node_id) == replicas.arith(old.node_id) for hop in heirs)
             swaps.append(Swap(old.layers, old.node_id, to, reason, exact))
     if missing:
         return Rerouted((), (), tuple(missing))
@@ -414,7 +419,10 @@ def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
 
 
 class DirectoryReplicas:
-    """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides."""
+    """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides.
+
+    For a request with earlier ``answers``, a released node counts as another arithmetic: it would read them in blocks.
+    """
 
     def __init__(
         self,
@@ -424,8 +432,9 @@ class DirectoryReplicas:
         route: Route = (),
         *,
         guided: bool = False,
+        answers: bool = False,
     ) -> None:
-        self._guided = guided
+        self._guided, self._answers = guided, answers
         self._planner = planner
         self._directory = directory
         self._digest = digest
@@ -436,6 +445,9 @@ class DirectoryReplicas:
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
         if self._guided:
             avoid = {*avoid, *unguided_exits(self._directory(), layers)}
+        released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
+        if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
+            return found
         found = self._planner.replace(self._directory(), self._digest, layers, avoid=avoid, arith=arith, now=now)
         if found:
             found = self._over_standbys(layers, found, avoid=avoid, arith=arith, now=now) or found
@@ -470,6 +482,15 @@ class DirectoryReplicas:
         member = self._directory().get(node)
         return member is not None and bool(member.advert.offer.layout)
 
+    def follows_turns(self, node: NodeId) -> bool:
+        member = self._directory().get(node)
+        return member is not None and member.advert.offer.follows_turns
+
+    def _misreads(self, node: NodeId) -> bool:
+        member = self._directory().get(node) if self._answers else None
+        # The rehearsal model has only one kind of kernel.
+        return member is not None and not member.advert.offer.follows_turns and member.advert.offer.arith != "hash"
+
     def pending(self, layers: LayerRange) -> bool:
         return any(self._may_serve_soon(member, layers) for member in self._directory().members.values())
 
@@ -487,7 +508,9 @@ class DirectoryReplicas:
 
     def arith(self, node: NodeId) -> str:
         member = self._directory().get(node)
-        return member.advert.offer.arith if member else self._ariths.get(node, "")
+        if member is None:
+            return self._ariths.get(node, "")
+        return member.advert.offer.arith + (" in blocks" if self._misreads(node) else "")
 
     def _remember(self, route: Route) -> None:
         self._ariths.update({hop.node_id: self.arith(hop.node_id) for hop in route})

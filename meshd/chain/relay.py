@@ -19,7 +19,7 @@ from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase,
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.engine import Engine, Opening, Ran, Restore, Run
+from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -43,8 +43,8 @@ class StateSource(Protocol):
         """`Engine.open`, with all the state that the room has of ``wanted``. ``alive`` is called while that takes time."""
         ...
 
-    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> Route:
-        """The route whose nodes have the most state of ``wanted``; empty if some layer has none."""
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
+        """The route whose nodes have the most positions of ``wanted``, and how many; empty if some layer has none."""
         ...
 
 
@@ -167,7 +167,7 @@ class Relay:
                 self._stops.setdefault(effect.session, set()).add(scope.cancel)
                 self._nursery.start_soon(self._work, effect, scope)
             case Forget():
-                self._forget(effect.session)
+                self._forget(effect.session, effect.computed)
 
     def _submit(self, job: Compute) -> None:
         engine = self._served.engine
@@ -198,12 +198,12 @@ class Relay:
             if not stops:
                 del self._stops[session]
 
-    def _forget(self, session: SessionId) -> None:
+    def _forget(self, session: SessionId, computed: Computed | None) -> None:
         for stop in self._stops.pop(session, ()):
             stop()
         engine = self._served.engine
         if engine is not None:
-            engine.drop(session)
+            engine.drop(session, computed)
         self._forgotten(session)
 
     async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:

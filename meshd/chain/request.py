@@ -14,6 +14,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from meshd.inference.engine import Choice, Constraint, Sampling
+from meshd.inference.schedule import Answers
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
 
@@ -41,6 +42,7 @@ class GenerationRequest:
     constraint: Constraint | None = None
     score_prompt: bool = False  # see `Tokens.prompt`
     rank: int = 0  # set by the entry (`places.py`)
+    answers: Answers | None = None  # `TurnMarks.answers`; None: no chat, so its answer is not cached
 
     @property
     def guided(self) -> bool:

@@ -200,7 +200,11 @@ class Session:
         route = self._current.route
         self._hedge_timer.row_s = self._replicas.expected_s(route, 64) / 64.0
         self._hedge_timer.step_s = self._replicas.expected_s(route, 1)
-        if len(self.ids) < ASKED_TOKENS or not self._request.sticky or self._steps.scoring:
+        if (
+            (len(self.ids) < ASKED_TOKENS and not self._steps.answers)
+            or not self._request.sticky
+            or self._steps.scoring
+        ):
             return self._begin(route, (), now)
         return self._open(route, now)
 
@@ -251,7 +255,7 @@ class Session:
         if self.over:
             return []
         self.over = True
-        return list(self._ends(self._touched))
+        return self._close()
 
     def tick(self, now: float) -> list[Effect]:
         """Handle timeouts."""
@@ -384,12 +388,16 @@ class Session:
         """Send the new tokens to the hops that the last one came through."""
         if now < self._transcribe_at or self._current.swaps or self._current.dead:
             return []
-        self._transcribe_at, effects = now + TRANSCRIBE_S, list[Effect]()
-        for node in sorted(self._current.nodes):
-            if self._liveness.reached(node) and self._replicas.copies(node):
-                tokens = self._steps.transcript(self._transcribed.get(node, 0))
-                effects.append(Send(node, Transcribe(self.session, self._current.number, tokens)))
-                self._transcribed[node] = tokens.end
+        self._transcribe_at, replicas = now + TRANSCRIBE_S, self._replicas
+        keeping = (node for node in self._current.nodes if self._liveness.reached(node) and replicas.copies(node))
+        return self._tell_tokens(node for node in keeping if not self._steps.answers or replicas.follows_turns(node))
+
+    def _tell_tokens(self, nodes: Iterable[NodeId]) -> list[Effect]:
+        effects: list[Effect] = []
+        for node in sorted(nodes):
+            tokens = self._steps.transcript(self._transcribed.get(node, 0))
+            effects.append(Send(node, Transcribe(self.session, self._current.number, tokens)))
+            self._transcribed[node] = tokens.end
         return effects
 
     def _adopt(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> list[Effect]:
@@ -438,11 +446,17 @@ class Session:
 
     def _done(self, reason: str) -> list[Effect]:
         self.over = True
-        return [Finish(reason), *self._ends(self._touched)]
+        return [Finish(reason), *self._close()]
 
     def _fail(self, error: MeshdError) -> list[Effect]:
         self.over = True
         return [Fail(error), *self._ends(self._touched)]
+
+    def _close(self) -> list[Effect]:
+        """End the session everywhere. The hops of a chat learn its last tokens first, so that they can cache its answer."""
+        cacheable = self._steps.chat and self._steps.begun and all(each.exact for each in self.recoveries)
+        nodes = self._current.nodes if cacheable and not (self._current.swaps or self._current.dead) else ()
+        return [*self._tell_tokens(filter(self._replicas.follows_turns, nodes)), *self._ends(self._touched)]
 
     def _ends(self, nodes: Iterable[NodeId]) -> list[Effect]:
         nodes = list(nodes)
@@ -463,7 +477,10 @@ class Session:
             Send(hop.node_id, self._steps.open(self._number, hop, with_answer=self._replicas.copies(hop.node_id)))
             for hop in route
         ]
-        self._transcribed = {hop.node_id: len(self.ids) for hop in route}
+        self._transcribed = {
+            hop.node_id: len(self.ids) if self._replicas.copies(hop.node_id) else self._steps.prompt_len
+            for hop in route
+        }
         return [*self._watch(route, now), *asks]
 
     def _opened(self, opened: Opened, source: NodeId, now: float) -> list[Effect]:

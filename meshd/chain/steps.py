@@ -15,7 +15,7 @@ from typing import Final
 
 from meshd.chain.drafts import MAX_DRAFTS
 from meshd.chain.guide import Guide
-from meshd.chain.hop import FILL_ROWS
+from meshd.chain.hop import fill_pieces
 from meshd.chain.messages import MAX_CHOICES, Fill, Need, Open, Phase, Plan, Progress, Reply, Step
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
@@ -90,6 +90,8 @@ class StepBuilder:
         self.num_layers = num_layers
         self.ids = [*request.prompt, *request.forced]
         self.prompt_len = len(request.prompt)
+        self.answers = request.answers or ()
+        self.chat = request.answers is not None and request.sticky
         self._max_tokens = request.max_tokens
         self._eos_ids = request.eos_ids
         self._sampling = request.sampling
@@ -131,19 +133,29 @@ class StepBuilder:
         ids = pack_ids(self.ids[:end])
         answered = end - self.prompt_len
         return Open(
-            self.session, attempt, hop, self.digest, self._tenant, self._reserve(end), ids, answered, self._rank
+            self.session,
+            attempt,
+            hop,
+            self.digest,
+            self._tenant,
+            self._reserve(end),
+            ids,
+            answered,
+            self._rank,
+            self.answers,
         )
 
     def transcript(self, start: int) -> Transcript:
         """The final tokens from ``start`` on."""
-        return Transcript(self._tenant, self.prompt_len, pack_ids(self.ids[start:]), start)
+        return Transcript(
+            self._tenant, self.prompt_len, pack_ids(self.ids[start:]), start, answers=self.answers, chat=self.chat
+        )
 
     def fill(self, need: Need) -> list[Fill]:
         """The ids that hop 0 lacks."""
         return [
             Fill(need.session, need.attempt, need.seq, need.layers, start, n, pack_ids(self.ids[start : start + n]))
-            for start in range(need.have, need.upto, FILL_ROWS)
-            for n in [min(FILL_ROWS, need.upto - start)]
+            for start, n in fill_pieces(need)
         ]
 
     def score(self, reply: Reply) -> bool:
@@ -227,6 +239,7 @@ class StepBuilder:
                 sampling=self._sampling,
                 rank=self._rank,
                 queues=self.queues,
+                answers=self.answers,
             )
         return self._planned
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
+from meshd.inference.engine import Opening
+from meshd.inference.schedule import Answers, Schedule, same_ids
 from meshd.links.codec import HexNodeId, Position
+from meshd.vocabulary import LayerRange, SessionId
 
 BLOCK_TOKENS: Final = 64  # a multiple of the prompt blocks of every engine
 MAX_TOKENS: Final = 1 << 20
@@ -22,7 +24,11 @@ class Transcript(Struct):
     prompt_len: Position = 0
     ids: Annotated[bytes, Meta(max_length=4 * MAX_TOKENS)] = b""
     start: Position = 0
-    foreign: HexNodeId | None = None  # a node of another arithmetic that computed some of the state
+    foreign: HexNodeId | None = (
+        None  # a node of another arithmetic that computed some of the state, or passed on no schedule
+    )
+    answers: Answers = ()  # the earlier ones, within the prompt
+    chat: bool = False  # a next turn may begin with its answer
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
@@ -33,32 +39,32 @@ class Transcript(Struct):
         return self.start + len(self.ids) // 4
 
     @property
+    def schedule(self) -> Schedule:
+        return Schedule(self.prompt_len, self.answers)
+
+    @property
     def answered(self) -> bool:
         """Whether it goes beyond its prompt."""
         return self.end > self.prompt_len
 
     def since(self, position: int) -> Transcript:
         """The part from ``position`` on."""
-        return Transcript(self.tenant, self.prompt_len, self.ids[4 * (position - self.start) :], position, self.foreign)
+        return structs.replace(self, ids=self.ids[4 * (position - self.start) :], start=position)
 
     def extend(self, more: Transcript) -> None:
         """Append what is new in ``more``, unless that leaves a gap."""
-        self.foreign = self.foreign or more.foreign
+        self.foreign, self.chat = self.foreign or more.foreign, self.chat or more.chat
         if more.start <= self.end < more.end <= MAX_TOKENS:
             if not self.ids:
-                self.tenant, self.prompt_len = more.tenant, more.prompt_len
+                self.tenant, self.prompt_len, self.answers = more.tenant, more.prompt_len, more.answers
             self.ids += more.since(self.end).ids
 
     def shared(self, other: Transcript) -> int:
-        """How many positions have the same state in both sessions, bit for bit.
-
-        Answers are computed row by row and prompts in blocks, which round differently. So the state of an answer serves only a
-        session with the same prompt; other prompts share whole blocks of prompt positions. Tenants share nothing.
-        """
+        """How many positions have the same state in both sessions, bit for bit. Tenants share nothing."""
         if self.tenant != other.tenant or self.start or other.start:
             return 0
-        ends = range(4, min(len(self.ids), len(other.ids)) + 1, 4)
-        same = bisect_left(ends, True, key=lambda end: self.ids[:end] != other.ids[:end])
-        if self.prompt_len == other.prompt_len <= same:
-            return same
-        return min(same, self.prompt_len, other.prompt_len) // BLOCK_TOKENS * BLOCK_TOKENS
+        return self.schedule.shared(other.schedule, same_ids(self.ids, other.ids), BLOCK_TOKENS)
+
+    def opening(self, session: SessionId, layers: LayerRange, reserve_tokens: int) -> Opening:
+        """The lookup of its prompt in an engine's prefix cache."""
+        return Opening(session, layers, self.tenant, self.ids[: 4 * self.prompt_len], reserve_tokens, self.answers)

@@ -100,6 +100,7 @@ class StateLookup:
                 wanted.prompt_len,
                 opening.reserve_tokens,
                 found in running,
+                answers=wanted.answers,
             )
             # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
             resumes = adopt and ask.running and end > wanted.prompt_len
@@ -122,6 +123,7 @@ class StateLookup:
     async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> list[StateAt]:
         """What ``members`` have, as far as they answer within ``limit_s``."""
         found, message = list[StateAt](), ask.message()
+        asked = [member for member in members if member.advert.offer.follows_turns or not ask.transcript.answers]
 
         async def one(node: NodeId) -> None:
             with contextlib.suppress(MeshdError):
@@ -134,7 +136,7 @@ class StateLookup:
 
         with trio.move_on_after(min(LOCATE_S, limit_s)):
             async with trio.open_nursery() as nursery:
-                for member in list(members)[:MAX_ASKED]:
+                for member in asked[:MAX_ASKED]:
                     nursery.start_soon(one, member.node_id)
         return found
 
@@ -174,7 +176,14 @@ class StateLookup:
                 (place.node for _, place in parts if peers[place.node].advert.offer.arith != info.arith), None
             )
             restore = Restore(
-                opening.session, layers, session, kept.have, end, wanted.prompt_len, opening.reserve_tokens
+                opening.session,
+                layers,
+                session,
+                kept.have,
+                end,
+                wanted.prompt_len,
+                opening.reserve_tokens,
+                answers=wanted.answers,
             )
             return await self._restore(engine, restore, kept, foreign)
         finally:
@@ -217,7 +226,7 @@ class StateLookup:
         if not self._serving.available_tokens or self._hops.entry_of(ask.session):
             raise Busy("too many fetches run here")
         wanted, at, size = ask.transcript, ask.start, _PIECE_BYTES[0]
-        opening = Opening(ask.session, ask.layers, wanted.tenant, wanted.ids[: 4 * wanted.prompt_len], 0)
+        opening = wanted.opening(ask.session, ask.layers, 0)
         async with self._serving:
             try:
                 kept = await self._open_here(engine, opening, wanted, adopt=False)

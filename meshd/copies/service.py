@@ -115,7 +115,7 @@ class CopyService:
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
         return await self._lookup.open(engine, opening, wanted, alive)
 
-    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> Route:
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
         directory, engine, ask = self._roster.directory, self._served.engine, Locate(spec.digest, wanted)
         found = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, LOCATE_S)
         if engine is not None and self._served.layout:
@@ -124,14 +124,14 @@ class CopyService:
             member.node_id: member.advert.offer.generation for member in self._roster.directory.holders(spec.digest)
         }
         parts = cover([place for place in found if place.node in usable], spec.whole)
-        return tuple(Hop(place.node, part, usable[place.node]) for part, place in parts)
+        have = min((place.have for _, place in parts), default=0)
+        return tuple(Hop(place.node, part, usable[place.node]) for part, place in parts) if have else (), have
 
     def _note_prompt(self, hop: HopSession) -> None:
-        have = min(hop.final, hop.transcript.prompt_len)
-        if have >= BLOCK_TOKENS:
+        if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:
             until = trio.current_time() + self._settings.keep_s
             holding = self._lookup.prompts.setdefault(hop.session, Holding(hop.session, hop.transcript, until=until))
-            holding.parts[hop.layers] = have
+            holding.parts[hop.layers] = hop.reusable
 
     def _expire(self) -> None:
         """Runs whenever the roster is published, which is at least once a second."""

@@ -150,7 +150,8 @@ class _Advert(Struct, omit_defaults=True):
     former: _Id | None = field(name="f", default=None)
     more: bytes = field(name="o", default=b"")  # further offers, deflated: they repeat each other's words
     layout: _Word = field(name="k", default="")
-    guides: bool = field(name="G", default=False)
+    guides: bool = field(name="G", default=False)  # capability version 1, as released nodes say and read it
+    capability_version: _Short = field(name="V", default=0)
     residence: Residence | None = field(name="R", default=None)
     age_s: _Number | None = field(name="A", default=None)
     own_capability: _Capability | None = field(name="C", default=None)
@@ -254,6 +255,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         arith=offer.arith,
         layout=offer.layout,
         guides=offer.guides,
+        capability_version=offer.capability_version if offer.capability_version > 1 else 0,
         residence=offer.residence,
         age_s=offer.age_s,
         own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
@@ -284,7 +286,7 @@ def _offer(read: _Advert) -> Offer:
         read.generation,
         loading,
         read.layout,
-        read.guides,
+        read.capability_version or int(read.guides),
         read.residence,
         read.age_s,
         _capability(read.own_capability) if read.own_capability else None,

@@ -9,7 +9,7 @@ from meshd.inference.supervisor import OBSERVER, StageState
 from meshd.inference.text.text import Text
 from meshd.models.store import LocalModel
 from meshd.signals import Signal
-from meshd.vocabulary import Loading, ModelSpec, Offer
+from meshd.vocabulary import CAPABILITY_VERSION, Loading, ModelSpec, Offer
 
 
 @dataclass(slots=True)
@@ -38,7 +38,14 @@ class ServedModel:
         if self.local is None:
             return ()
         spec, loading = self.local.spec, self.stage.loading or (self.claim and replace(self.claim, progress=0.0))
-        offer = Offer(spec.name, spec.digest, spec.dtype, num_layers=spec.num_layers, loading=loading, guides=True)
+        offer = Offer(
+            spec.name,
+            spec.digest,
+            spec.dtype,
+            num_layers=spec.num_layers,
+            loading=loading,
+            capability_version=CAPABILITY_VERSION,
+        )
         if self.engine is None:
             return (offer,)
         info = self.engine.info

@@ -59,7 +59,7 @@ def test_who_holds_layers_must_have_proven_them_where_that_can_be_judged(
 
 
 def test_an_entry_of_an_older_version_is_asked_last() -> None:
-    old, new = member(N1, "n1", (0, 30), guides=False), member(N2, "n2", (0, 30), guides=True)
+    old, new = member(N1, "n1", (0, 30), capability_version=0), member(N2, "n2", (0, 30), capability_version=1)
     assert entries(Directory(NodeId("f" * 32)).replace([old, new]), "d1") == [new, old]
 
 

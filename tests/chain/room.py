@@ -23,7 +23,17 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel
 from meshd.routing.planner import Planner
-from meshd.vocabulary import Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, NodeStatus, Offer
+from meshd.vocabulary import (
+    CAPABILITY_VERSION,
+    Advert,
+    Capability,
+    LayerRange,
+    Loading,
+    ModelSpec,
+    NodeId,
+    NodeStatus,
+    Offer,
+)
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
 from tests.fakes.services import FakeLog, FakeRoster
@@ -70,7 +80,7 @@ class Node:
     loading: Loading | None = None
     capacity_mb: int = 0
     arith: str = "hash"
-    guides: bool = True
+    capability_version: int = CAPABILITY_VERSION
     tells_tokens: bool = True
     served: ServedModel | None = None
     copies: CopyService | None = None
@@ -179,7 +189,7 @@ class Room:
                         Offer(
                             digest=DIGEST,
                             arith=n.arith,
-                            guides=n.guides,
+                            capability_version=n.capability_version,
                             layout=n.served.layout,
                             num_layers=LAYERS,
                             layers=n.layers,

@@ -81,7 +81,7 @@ def test_only_exits_that_read_guides_are_used() -> None:
         room.planner = BanditPlanner(seed=1)
         await room.add(10, None)
         for number in range(1, 6):
-            room.nodes[number].guides = False
+            room.nodes[number].capability_version = 0
         room.publish()
         for _ in range(8):
             assert (await room.ask(10, replace(REQUEST, max_tokens=2))).finished.route[-1].node_id == node_id(6)

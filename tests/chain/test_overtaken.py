@@ -43,6 +43,9 @@ class Holders:
     def copies(self, node):
         return False
 
+    def follows_turns(self, node):
+        return True
+
     def expected_s(self, route: Route, rows: int) -> float:
         return 0.0
 

@@ -7,7 +7,7 @@ from meshd.vocabulary import LayerRange, Offer
 
 
 def offer(age_s, *, holds=True):
-    return Offer(layers=LayerRange(0, 1) if holds else None, guides=True, age_s=age_s)
+    return Offer(layers=LayerRange(0, 1) if holds else None, capability_version=1, age_s=age_s)
 
 
 @pytest.mark.parametrize(

@@ -400,7 +400,7 @@ class SimRoom:
                     self.nodes[node].forgotten[effect.session] += 1  # what is under way for it is cancelled
                     sessions = self.nodes[node].sessions
                     if sessions is not None:
-                        sessions.drop(effect.session)
+                        sessions.drop(effect.session, effect.computed)
 
     def _work(self, node: NodeId, job: Begin | Compute | ReadLog) -> None:
         one = self.nodes[node]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat
+from meshd.inference.text.turns import TurnMarks
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +27,7 @@ class TemplateFacts:
     call_end_ids: frozenset[int] = frozenset()
     fault: str = ""
     warning: str = ""
+    turns: TurnMarks = field(default_factory=TurnMarks)
 
 
 class Compiler(Protocol):
@@ -120,7 +122,7 @@ class HashText:
 
     @property
     def template(self) -> TemplateFacts:
-        return TemplateFacts()
+        return TemplateFacts(turns=TurnMarks((tuple(b"\nassistant: "),), end_ids=frozenset(b"\n")))
 
     @property
     def sampling(self) -> Mapping[str, int | float]:

@@ -33,6 +33,7 @@ from meshd.inference.text.worker.conversation import (
 )
 from meshd.inference.text.worker.jinja import Jinja, strftime_now
 
+_THINKING_SWITCHES: Final = ("enable_thinking", "thinking")
 _EFFORTS: Final = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _WORD: Final = "lighthouse"  # occurs in no template
 _MARK: Final = re.compile(rf"{_WORD}[0-9]+x")
@@ -111,6 +112,20 @@ class ChatTemplate:
         talk = _talk("ua")
         _, found, rest = self._tried(talk, {}, closed=False).rpartition(talk[-1]["content"])
         return rest.lstrip() if found else ""
+
+    def turn_openings(self) -> list[tuple[str, list[str]]]:
+        """What the template writes after a question and after a tool's result: up to the text of an earlier answer, and up to an
+        answer that is yet to be written, with and without reasoning."""
+        found = []
+        for letters in ("u", "uct"):
+            talk, tools = _talk(f"{letters}au"), _tools_of(letters)
+            *_, asked, answered, _ = (message["content"] for message in talk)
+            earlier = self._tried(talk, tools).partition(asked)[2].partition(answered)
+            switches: list[Variables] = [{}, *({name: on} for name in _THINKING_SWITCHES for on in (True, False))]
+            opened = (self._tried(talk[:-2], {**tools, **switch}).partition(asked)[2] for switch in switches)
+            if earlier[1]:
+                found.append((earlier[0], list(dict.fromkeys(filter(None, opened)))))
+        return found
 
     # --- fitting ------------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ import contextlib
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from meshd.inference.engines import ENGINES
 from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import CALL_ENDS
+from meshd.inference.text.turns import Ids, TurnMarks
 from meshd.inference.text.worker.conversation import plain_messages
 from meshd.inference.text.worker.encoder import Encoder, config_end_ids, read_config
 from meshd.inference.text.worker.template import ChatTemplate
@@ -81,13 +83,33 @@ class TextModel(Encoder):
         """The template's capabilities, now with its reasoning efforts and tool format. Runs the template."""
         if (facts := self.template_facts).fault:
             return facts
+        call_end_ids = frozenset(i for text, i in self._added_ids.items() if text in CALL_ENDS)
         return replace(
             facts,
             efforts=frozenset(self._template.efforts()),
             tools=self._tool_template.tool_format(),
-            call_end_ids=frozenset(i for text, i in self._added_ids.items() if text in CALL_ENDS),
+            call_end_ids=call_end_ids,
             warning=self._warning,
+            turns=self._turn_marks(self.eos_ids | call_end_ids),
         )
+
+    def _turn_marks(self, end_ids: frozenset[int]) -> TurnMarks:
+        """A header is what earlier and new answers both come after."""
+        headers, preambles = set[Ids](), set[Ids]()
+        for template in {self._template, self._tool_template}:
+            for earlier, openings in template.turn_openings():
+                opened = [self._after_message(text) for text in openings]
+                columns = zip(self._after_message(earlier), *opened, strict=False)
+                header = tuple(ids[0] for ids in takewhile(lambda ids: len(set(ids)) == 1, columns))
+                if opened and header:
+                    headers.add(header)
+                    preambles.update(ids[len(header) :] for ids in opened)
+        return TurnMarks(tuple(sorted(headers)), tuple(sorted(preambles)), end_ids)
+
+    def _after_message(self, text: str) -> Ids:
+        """Its ids from the first control token on, if it has one: text before that may merge with the message."""
+        ids = self._ids(f"a{text}")
+        return tuple(ids[next((at for at, token in enumerate(ids) if token in self._added), len(self._ids("a"))) :])
 
     @functools.cached_property
     def _template(self) -> ChatTemplate:

@@ -1,0 +1,27 @@
+"""Session affinity: whether a chat's next turn goes back to the route that has its state. Pure. Times are seconds."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.directory import Directory
+from meshd.vocabulary import Route
+
+USUAL_ANSWER_TOKENS: Final = 128
+BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
+
+
+def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -> float:
+    """How long ``route`` takes to read ``rows`` and to answer, by its nodes' adverts, their load and the links to them."""
+    steps, total_ms = min(max_tokens, USUAL_ANSWER_TOKENS), 0.0
+    for hop in route:
+        if (member := directory.get(hop.node_id)) is not None:
+            claim, others = member.advert.capability, member.health.queue_depth
+            layer_ms = claim.layer_ms_64 * rows / 64 + claim.layer_ms_1 * steps
+            total_ms += layer_ms * len(hop.layers) * (1 + BATCH_COST * others) + steps * (member.rtt_ms or 0.0) / 2
+    return total_ms / 1000.0
+
+
+def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
+    """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice."""
+    return expected_s(directory, warm, rows - cached, max_tokens) <= expected_s(directory, cold, rows, max_tokens)
