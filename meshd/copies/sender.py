@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from meshd.chain.hop import HopSession
 from meshd.chain.hops import HopTable
+from meshd.chain.transcript import Transcript
 from meshd.copies.messages import Ack, CopyOffer, Fragment
 from meshd.copies.pacing import INTERVAL_S, Pacer, RateLimit
 from meshd.copies.placement import standbys
@@ -204,7 +206,9 @@ class CopySender:
         if feed.stream is None:
             link = await self._links.get(standby.node_id)
             feed.told = hop.transcript.end
-            feed.stream = await link.open(CopyOffer(hop.session, standby.layers, hop.transcript).message(), bulk=True)
+            feed.stream = await link.open(
+                CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
+            )
             feed.have = await _ack(feed.stream)
             return
         path = self._paths[standby.node_id]
@@ -215,12 +219,19 @@ class CopySender:
             size = int(min(PIECE_BYTES[1], max(PIECE_BYTES[0], size)))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             rest = await self._send_paced(path, feed.stream, memoryview(made.piece))
-            last, feed.told = Fragment(rest, hop.transcript.since(feed.told)), hop.transcript.end
+            last, feed.told = Fragment(rest, self._transcript(hop, standby).since(feed.told)), hop.transcript.end
             await self._send(path, feed.stream, last)
             if await _ack(feed.stream) != made.end:
                 raise BadFrame("the standby acknowledged another position")
         feed.row_bytes = (len(made.piece) - made.snapshot_bytes) // max(1, made.end - feed.have)
         feed.have, feed.snapshot_bytes = made.end, made.snapshot_bytes
+
+    def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
+        """A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic."""
+        member = self._roster.directory.get(standby.node_id)
+        if not hop.transcript.answers or (member is not None and member.advert.offer.follows_turns):
+            return hop.transcript
+        return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
     async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
         """Send all but the last fragment, and return that. Its ack waits for the standby's engine, so it measures nothing."""

@@ -92,7 +92,8 @@ class Standby:
         finally:
             holding.writers -= 1
             if not holding.writers:
-                keep_s = self._settings.keep_s if holding.transcript.prompt_len >= BLOCK_TOKENS else 0.0
+                reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
+                keep_s = self._settings.keep_s if reused else 0.0
                 holding.until = trio.current_time() + max(HOLD_S, keep_s)
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
 
