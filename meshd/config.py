@@ -401,6 +401,7 @@ class Config:
         _megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
     )
     prefix_cache_ttl: float = _option(_seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
+    cache_disk_mb: int = _option(_megabytes, 0, "N", "keep the state of long conversations on the disk, 0 = off")
     copies: bool = _option(_bool, True, "", "copy the state of running answers to a replica, so a failover is quick")
     copy_mbit: float | None = _option(
         _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"

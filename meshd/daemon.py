@@ -21,6 +21,8 @@ from meshd.api import forward
 from meshd.api.app import App
 from meshd.api.server import HttpServer
 from meshd.config import Config, load
+from meshd.copies.disk import FOLDER as CACHE_FOLDER
+from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Roster
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog, LineFormatter, takes
@@ -56,7 +58,7 @@ from meshd.routing.bandit import BanditPlanner
 from meshd.routing.memory import remember_routes
 from meshd.routing.service import RouteShareService
 from meshd.sharing.fetch import Fetcher
-from meshd.vocabulary import NodeId
+from meshd.vocabulary import MB, NodeId
 
 TRIM_S: Final = 2.0
 
@@ -162,9 +164,17 @@ class Daemon:
         common = roster, log, self.network.links
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
         instruments, memory = Instruments(), NodeMemory(config)
+        self.disk_cache = DiskCache(
+            config.state / CACHE_FOLDER,
+            config.cache_disk_mb * MB,
+            tenants=lambda: self.app.guards.access.tenants(),  # noqa: PLW0108 - the guards are replaced with the keys
+            mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
+        )
 
         def host_of(own: Config) -> ModelHost:
-            host = ModelHost(*common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory)
+            host = ModelHost(
+                *common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory, disk=self.disk_cache
+            )
             host.chain.requests.subscribe(instruments.request)
             host.chain.requests.subscribe(lambda *_: instruments.model_requests.labels(host.name).inc())
             host.chain.steps.subscribe(instruments.step)
@@ -184,6 +194,7 @@ class Daemon:
             planner=self.planner,
             registry=instruments.registry,
             engines=self.engines,
+            disk=self.disk_cache,
         )
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
@@ -257,6 +268,7 @@ class Daemon:
         nursery.start_soon(self.route_share.run, self.node.directory)
         nursery.start_soon(self.invites.run)
         nursery.start_soon(self.engines.run)
+        nursery.start_soon(self.disk_cache.run)
         nursery.start_soon(notifier.run, self.node.summary)
         notifier.send(READY=1)  # HTTP is up; /readyz reports whether layers are served
         # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.

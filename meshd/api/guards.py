@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 from meshd import user_text
 from meshd.api.message import Headers, Request
 from meshd.api.message import Right as Right  # noqa: PLC0414 - routes are declared with it
+from meshd.chain.steps import LOCAL_USER
 from meshd.errors import Forbidden, Unauthorized, UsageError
 from meshd.system.socket_owner import ROOT
 
@@ -206,7 +207,7 @@ class Access:
             return self._stranger(request)
         if request.user in (ROOT, None):
             return Caller(Right.ADMIN, proven=request.user == ROOT)
-        return Caller(Right.INFER, f"user {request.user} of {self.device}")
+        return Caller(Right.INFER, f"{LOCAL_USER}{request.user} of {self.device}")
 
     def _stranger(self, request: Request) -> Caller:
         return Caller(Right.READ if self.open_read else Right.NONE, stranger(request))
@@ -214,6 +215,10 @@ class Access:
     def key_of(self, request: Request) -> ApiKey | None:
         """Return the request's valid key, if it has one."""
         return next(filter(None, map(self._find, _given_keys(request.headers))), None)
+
+    def tenants(self) -> list[str]:
+        """Those of the keys that are valid now."""
+        return [key.tenant for key in (*self.keys, *self.more_keys())]
 
     def _find(self, given: str) -> ApiKey | None:
         digest = hashlib.sha256(given.encode("utf-8", "surrogateescape")).digest()

@@ -24,6 +24,7 @@ from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Choice, Constraint
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
+LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
 RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 
@@ -255,8 +256,8 @@ def scored_rows(alternatives: int | None) -> int:
 
 
 def tenant_key(tenant: str) -> str:
-    """What hops learn of a tenant: enough to tell tenants apart."""
-    return hashlib.sha256(tenant.encode()).hexdigest()
+    """What hops learn of a tenant: enough to tell tenants apart, and whether it is a device's user, who has no key."""
+    return LOCAL_USER * tenant.startswith(LOCAL_USER) + hashlib.sha256(tenant.encode()).hexdigest()
 
 
 def pack_ids(ids: list[int]) -> bytes:

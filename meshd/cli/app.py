@@ -13,6 +13,7 @@ import typer
 from meshd.cli import (
     ask,
     bench,
+    cache,
     control,
     dashboard,
     demo,
@@ -103,6 +104,7 @@ app.command("pull", short_help="Download a model, or import a file.")(models.pul
 app.command("models")(models.models)
 app.command("rm")(models.remove)
 app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)
+app.command("cache", short_help="Show or erase the conversations on the disk.")(cache.cache)
 app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(models.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)

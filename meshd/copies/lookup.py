@@ -3,7 +3,8 @@
 A hop looks in this order, and each source continues the one before:
 1. its engine's prefix cache;
 2. its running sessions and its copies;
-3. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
+3. its disk (`disk_cache.py`);
+4. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
 
 A fetch measures itself: it goes on only while positions arrive faster than this engine computes them.
 """
@@ -22,6 +23,7 @@ from msgspec import structs
 from meshd.chain.hops import HopTable, Kept
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.copies.catalog import Catalog, Holding, matches
+from meshd.copies.disk_cache import DiskCache
 from meshd.copies.messages import MAX_PLACES, FetchState, Locate, Located, StatePiece
 from meshd.copies.pacing import RateLimit
 from meshd.copies.placement import StateAt, compatible, cover, holders
@@ -55,6 +57,7 @@ class StateLookup:
         *,
         hops: HopTable,
         standby: Standby,
+        disk: DiskCache | None,
         limit: RateLimit,
         settings: CopySettings,
         counters: Counter[str],
@@ -62,6 +65,7 @@ class StateLookup:
         self.prompts = Catalog()  # of ended sessions, which the engine's prefix cache may have
         self._roster, self._links, self._hops, self._standby = roster, links, hops, standby
         self._limit, self._settings, self._counters = limit, settings, counters
+        self._disk = disk
         self._slow_until: dict[NodeId, float] = {}
         self._serving = trio.CapacityLimiter(MAX_SERVED)
         self._rng = random.SystemRandom()
@@ -69,6 +73,7 @@ class StateLookup:
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
         """Start a session with as much state as can be had. ``alive`` is called while a fetch makes progress."""
         kept = await self._open_here(engine, opening, wanted, adopt=True)
+        kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.layer_ms_64 * len(opening.layers) / 64_000
         if not self._reuses(engine, wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
             return kept
@@ -91,23 +96,31 @@ class StateLookup:
             end = min(have, wanted.end - 1)  # the last row is computed, to draw a token
             if end <= kept.have:
                 break
-            ask = Restore(
-                opening.session,
-                layers,
-                found.session,
-                kept.have,
-                end,
-                wanted.prompt_len,
-                opening.reserve_tokens,
-                found in running,
-                answers=wanted.answers,
-            )
+            ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
             # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
             resumes = adopt and ask.running and end > wanted.prompt_len
             for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
                 with contextlib.suppress(Busy):
                     kept = await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
                     break
+        return kept
+
+    async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:
+        """Start a passing session from this node's own state in memory; return its positions. The caller drops it."""
+        kept = await self._open_here(engine, wanted.opening(session, layers, 0), wanted, adopt=False)
+        return 0 if kept.foreign else kept.have
+
+    async def _load(
+        self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
+    ) -> Kept:
+        async def restore(source: SessionId, end: int) -> int:
+            nonlocal kept
+            ask = _restoring(opening, wanted, source, kept.have, min(end, wanted.end - 1))
+            kept = await self._restore(engine, ask, kept, None)
+            return kept.have
+
+        if self._disk is not None and self._reuses(engine, wanted):
+            await self._disk.load(engine, opening.layers, wanted, have=kept.have, restore=restore, alive=alive)
         return kept
 
     async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
@@ -175,17 +188,7 @@ class StateLookup:
             foreign = next(
                 (place.node for _, place in parts if peers[place.node].advert.offer.arith != info.arith), None
             )
-            restore = Restore(
-                opening.session,
-                layers,
-                session,
-                kept.have,
-                end,
-                wanted.prompt_len,
-                opening.reserve_tokens,
-                answers=wanted.answers,
-            )
-            return await self._restore(engine, restore, kept, foreign)
+            return await self._restore(engine, _restoring(opening, wanted, session, kept.have, end), kept, foreign)
         finally:
             engine.end_copy(session, keep=False)
 
@@ -219,6 +222,7 @@ class StateLookup:
                 most |= Counter(
                     {part: min(usable, have) for part, have in one.parts.items() if engine.info.layers.covers(part)}
                 )
+            most |= Counter(self._disk.places(engine, ask.transcript) if self._disk else {})
         return Located(most.most_common(MAX_PLACES))
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
@@ -230,6 +234,7 @@ class StateLookup:
         async with self._serving:
             try:
                 kept = await self._open_here(engine, opening, wanted, adopt=False)
+                kept = await self._load(engine, opening, wanted, kept, lambda: None)
                 while (
                     at < min(kept.have, ask.end) and kept.foreign is None
                 ):  # the peer takes it for this node's arithmetic
@@ -241,3 +246,8 @@ class StateLookup:
                     at, size = made.end, int(min(2 * size, _PIECE_BYTES[1], self._limit.bytes_per_s))
             finally:
                 engine.drop(ask.session)
+
+
+def _restoring(opening: Opening, wanted: Transcript, source: SessionId, start: int, end: int) -> Restore:
+    facts = wanted.prompt_len, opening.reserve_tokens
+    return Restore(opening.session, opening.layers, source, start, end, *facts, answers=wanted.answers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import trio
@@ -15,6 +16,7 @@ from meshd.chain.hops import Kept
 from meshd.chain.service import ChainService
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.copies.catalog import Holding
+from meshd.copies.disk_cache import DiskCache, Unsaved
 from meshd.copies.lookup import LOCATE_S, StateLookup
 from meshd.copies.messages import CopyOffer, FetchState, Locate
 from meshd.copies.placement import StateAt, compatible, cover, holders
@@ -45,6 +47,7 @@ class CopyService:
         served: ServedModel,
         chain: ChainService,
         settings: CopySettings,
+        disk: DiskCache | None = None,
     ) -> None:
         self.counters: Counter[str] = Counter(
             copy_sent_bytes=0, copy_received_bytes=0, copy_pieces_rejected=0, fetched_tokens=0
@@ -53,12 +56,14 @@ class CopyService:
         self._sender = CopySender(
             roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
         )
+        self._disk = disk
         self._standby = Standby(settings, self.counters)
         self._lookup = StateLookup(
             roster,
             links,
             hops=chain.hops,
             standby=self._standby,
+            disk=disk,
             limit=self._sender.limit,
             settings=settings,
             counters=self.counters,
@@ -67,6 +72,7 @@ class CopyService:
             chain.use(self)
             chain.steps.subscribe(self._sender.stepped)
             chain.hops.ended.subscribe(self._note_prompt)
+            chain.hops.ended.subscribe(self._save)
             roster.changed.subscribe(lambda _directory: self._expire())
 
     @property
@@ -132,6 +138,11 @@ class CopyService:
             until = trio.current_time() + self._settings.keep_s
             holding = self._lookup.prompts.setdefault(hop.session, Holding(hop.session, hop.transcript, until=until))
             holding.parts[hop.layers] = hop.reusable
+
+    def _save(self, hop: HopSession) -> None:
+        if self._disk is not None and (engine := self._served.engine) is not None and self._served.layout:
+            reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
+            self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
 
     def _expire(self) -> None:
         """Runs whenever the roster is published, which is at least once a second."""

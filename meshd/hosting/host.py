@@ -17,6 +17,7 @@ from meshd.api.answer import answer_fields
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
 from meshd.chain.service import ChainService
 from meshd.config import Config
+from meshd.copies.disk_cache import DiskCache
 from meshd.copies.service import CopyService
 from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
@@ -54,6 +55,7 @@ class ModelHost:
         epoch: int,
         planner: Planner,
         memory: NodeMemory,
+        disk: DiskCache,
     ) -> None:
         self._room, self._log, self.config = room, log, config
         self.began = trio.current_time()
@@ -80,7 +82,7 @@ class ModelHost:
             max_computing=config.batch + config.max_queue,
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
-        self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying)
+        self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying, disk=disk)
         self.pairing = PairingService(*common, served=served, config=config)
         self.serving = ServingService(
             *common,

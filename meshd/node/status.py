@@ -19,6 +19,7 @@ from meshd.api.forward import RequestForwarder
 from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.config import Config
+from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages import offers_that_fit
@@ -81,9 +82,10 @@ class ThisNode:
         planner: Planner,
         registry: CollectorRegistry,
         engines: EngineSupply,
+        disk: DiskCache,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
-        self._hosts, self.residency, self._supply = hosts, residency, engines
+        self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
         self.events, self.registry = log, registry
         self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory)
         self.rng: random.Random = random.SystemRandom()
@@ -165,6 +167,7 @@ class ThisNode:
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
                 *(warning for each in hosts for warning in each.serving.integrity.warnings),
                 *self._supply.warnings,
+                *self._disk.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,
                 *self._clones.warnings,

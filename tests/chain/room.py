@@ -111,6 +111,7 @@ class Room:
         self.prefix_bytes: int | None = None
         self.max_batch = 32
         self.copying: CopySettings | None = None
+        self.disks = {}
         self.max_sessions = 256
         self.max_requests = 64
         self.net = FakeNet()
@@ -152,7 +153,13 @@ class Room:
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
         node.served, node.roster = served, roster
         node.copies = CopyService(
-            roster, FakeLog(self.notices), links, served=served, chain=service, settings=self.copying or CopySettings()
+            roster,
+            FakeLog(self.notices),
+            links,
+            served=served,
+            chain=service,
+            settings=self.copying or CopySettings(),
+            disk=self.disks.get(number),
         )
         self.nodes[number] = node
         await self._nursery.start(self._live, node)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.rooms import PROMPT, expected, streamed, until
+from meshd.cli.local_room import LocalRoom
+from tests.rooms import PROMPT, expected, meshd, streamed, until
 
 pytestmark = pytest.mark.daemon
 
@@ -41,3 +42,25 @@ def test_a_lane_takes_over_half_of_smollm2(smollm2_room):
         )
     assert seen.tokens == right
     assert max(one["copied_tokens"] for one in seen.final["recoveries"]) > 0
+
+
+def test_a_prompt_outlives_a_kill_on_the_disk_until_it_is_erased():
+    body = {"prompt": None, "tokens": list(range(32, 112)) * 8, "max_tokens": 4}
+    with LocalRoom("hash:4,step_ms=100", common=["--cache-disk-mb", "10"]) as room:
+        home = room.add("n1").home
+
+        def answer():
+            room.wait(nodes=1)
+            with room.client("n1") as client:
+                seen = streamed(client, **body)
+            return seen.tokens, seen.final["usage"]["prompt_tokens_details"]["cached_tokens"]
+
+        tokens, cached = answer()
+        until(lambda: list(home.rglob("*.span")), "the prompt is saved")
+        room.kill("n1")
+        until(lambda: not room.nodes["n1"].alive, "the node has ended")
+        room.start("n1")
+        again, loaded = answer()
+        assert (again, cached, loaded >= 576) == (tokens, 0, True)
+        assert meshd("cache", "--clear", "--state-dir", str(home)).stdout.startswith("erased 1 MB")
+        assert not list(home.rglob("*.span"))

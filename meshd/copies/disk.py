@@ -1,0 +1,166 @@
+"""The files of the KV cache on disk (``--cache-disk-mb``). Every call that touches the disk blocks.
+
+A file holds a *span*: some positions of a conversation, as the pieces of a copy. A conversation that goes on adds spans and
+rewrites none, which spares SD cards. Any span serves any request that begins with the same tokens, so spans need no links.
+
+    pieces, each after its length; the `Span` in msgpack; its length; its SHA-256
+
+Each piece has a hash of its own, which the engine checks. So a torn or changed file is found when it is read, and none is
+flushed for safety. The files hold what people wrote, so only their owner can read them. Errors: OSError, BadFrame.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import secrets
+import shutil
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from msgspec import Struct
+
+from meshd.chain.transcript import Transcript
+from meshd.errors import BadFrame
+from meshd.links.codec import Position, pack, unpack_untrusted
+from meshd.vocabulary import LayerRange
+
+FOLDER: Final = "kv-cache"  # in the state folder
+_SUFFIX: Final = ".span"
+_LENGTH: Final = struct.Struct("<I")
+_END: Final = struct.Struct("<I32s")
+_MOST_SPAN_BYTES: Final = 8 << 20  # of the description, which has the ids
+_KEPT_FREE_BYTES: Final = 1 << 30  # of the disk
+
+
+class Span(Struct, frozen=True):
+    """Positions ``[start, end)`` of ``transcript`` in ``layers``. ``arithmetic`` names all else that their bits depend on."""
+
+    digest: str
+    arithmetic: str
+    layers: LayerRange
+    transcript: Transcript
+    start: Position
+    end: Position
+    pieces: int
+
+
+@dataclass(slots=True, eq=False)
+class SpanFile:
+    """A span on the disk. ``used`` is the time of its last use, by the wall clock."""
+
+    path: Path
+    span: Span
+    size_bytes: int
+    used: float
+
+    def pieces(self) -> Iterator[bytes]:
+        with self.path.open("rb") as file:
+            for _ in range(self.span.pieces):
+                (size,) = _LENGTH.unpack(_exactly(file, _LENGTH.size))
+                yield _exactly(file, min(size, self.size_bytes))
+
+    def touch(self, now: float) -> None:
+        self.used = now
+        os.utime(self.path, (now, now))
+
+
+def scan(folder: Path) -> list[SpanFile]:
+    """The sound files of the folder. All others are removed."""
+    found: list[SpanFile] = []
+    known: dict[bytes, bytes] = {}
+    for path in folder.iterdir() if folder.is_dir() else ():
+        try:
+            found.append(file := _open_untrusted(path))
+        except (OSError, BadFrame):
+            remove([path])
+        else:  # the spans of one conversation share their ids in memory
+            file.span.transcript.ids = known.setdefault(file.span.transcript.ids, file.span.transcript.ids)
+    return found
+
+
+def _open_untrusted(path: Path) -> SpanFile:
+    with path.open("rb") as file:
+        file.seek(-_END.size, os.SEEK_END)
+        size, digest = _END.unpack(_exactly(file, _END.size))
+        file.seek(-_END.size - min(size, _MOST_SPAN_BYTES), os.SEEK_END)
+        data, status = _exactly(file, min(size, _MOST_SPAN_BYTES)), os.fstat(file.fileno())
+    if path.suffix != _SUFFIX or hashlib.sha256(data).digest() != digest:
+        raise BadFrame(f"{path.name} is damaged")
+    return SpanFile(path, unpack_untrusted(data, Span), status.st_size, status.st_mtime)
+
+
+def _exactly(file: BinaryIO, size: int) -> bytes:
+    if len(data := file.read(size)) < size:
+        raise BadFrame("a file of the cache ends too early")
+    return data
+
+
+class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
+    """Writes one file, which is removed again unless `finish` is called."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        if shutil.disk_usage(folder).free < _KEPT_FREE_BYTES:
+            raise OSError("less than 1 GB of the disk is free")
+        self._path = folder / secrets.token_hex(12)
+        self._file = open(self._path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600))  # noqa: SIM115 - see __exit__
+        self.size_bytes = self.pieces = 0
+
+    def add(self, piece: bytes) -> None:
+        self.size_bytes += self._file.write(_LENGTH.pack(len(piece))) + self._file.write(piece)
+        self.pieces += 1
+
+    def finish(self, span: Span, now: float) -> SpanFile:
+        """Close the file, and take it out of the system's cache: that memory is the model's."""
+        data = pack(span)
+        self.size_bytes += self._file.write(data + _END.pack(len(data), hashlib.sha256(data).digest()))
+        self._file.flush()
+        if advise := getattr(os, "posix_fadvise", None):
+            os.fsync(self._file.fileno())
+            advise(self._file.fileno(), 0, 0, vars(os)["POSIX_FADV_DONTNEED"])
+        self._file.close()
+        os.utime(self._path, (now, now))
+        return SpanFile(self._path.replace(self._path.with_suffix(_SUFFIX)), span, self.size_bytes, now)
+
+    def __exit__(self, *_error: object) -> None:
+        with contextlib.suppress(OSError):
+            self._file.close()
+        remove([self._path])
+
+
+def remove(paths: Iterable[Path]) -> None:
+    """Remove files, as far as that can be done."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
+    """The files that take a session from ``have`` positions furthest, in order, each with the position up to which it serves."""
+    shared: dict[int, int] = {}  # long ids are compared once for all their spans
+    for file in files:
+        if (key := id(file.span.transcript.ids)) not in shared:
+            shared[key] = file.span.transcript.shared(wanted)
+    reaches = [(file, min(file.span.end, shared[id(file.span.transcript.ids)])) for file in files]
+    chain: list[tuple[SpanFile, int]] = []
+    while further := [(file, end) for file, end in reaches if file.span.start <= have < end]:
+        chain.append(max(further, key=lambda pair: pair[1]))
+        have = chain[-1][1]
+    return chain
+
+
+def least_used(files: Sequence[SpanFile], most_bytes: int) -> list[SpanFile]:
+    """The files to remove so that the others fit. A conversation loses its end first, because spans serve only after their
+    predecessors."""
+    over, going = sum(file.size_bytes for file in files) - most_bytes, []
+    for file in sorted(files, key=lambda file: (file.used, -file.span.start)):
+        if over <= 0:
+            break
+        going.append(file)
+        over -= file.size_bytes
+    return going
