@@ -24,7 +24,7 @@ from meshd.models.gguf.tokenizer import PRE_TOKENIZERS, end_tokens
 from meshd.models.manifest import read_manifest
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
-from tests.models.tiny_gguf import _silence, stored, tiny_gguf
+from tests.models.tiny_gguf import stored, tiny_gguf
 
 library: Any = pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 pytestmark = pytest.mark.gguf
@@ -94,7 +94,9 @@ def byte_level() -> tuple[list[str], list[str]]:
 @contextmanager
 def llama_vocabulary(path: Path) -> Iterator[Any]:
     """The library's own reading of a GGUF's vocabulary."""
-    library.llama_log_set(_silence(library), None)
+    from meshd.inference.llama_engine.library import start
+
+    start()
     options = library.llama_model_default_params()
     options.vocab_only = True
     model = library.llama_model_load_from_file(os.fsencode(path), options)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -215,20 +214,15 @@ def _quantised(source: Path, path: Path, mixture: int) -> Path:
     import ctypes
     import os
 
-    import llama_cpp as lib
+    from meshd.inference.llama_engine.bindings import lib
+    from meshd.inference.llama_engine.library import start
 
-    lib.llama_log_set(_silence(lib), None)
+    start()
     options = lib.llama_model_quantize_default_params()
     options.ftype = mixture
     assert lib.llama_model_quantize(os.fsencode(source), os.fsencode(path), ctypes.byref(options)) == 0
     source.unlink()
     return path
-
-
-@cache
-def _silence(lib: Any) -> Any:
-    """A callback for the library's log, kept for as long as it may be called."""
-    return lib.llama_log_callback(lambda _level, _text, _data: None)
 
 
 def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = False) -> Any:
@@ -237,9 +231,10 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
     import ctypes
     import os
 
-    import llama_cpp as lib
+    from meshd.inference.llama_engine.bindings import lib
+    from meshd.inference.llama_engine.library import start
 
-    lib.llama_log_set(_silence(lib), None)
+    start()
     model_options, options = lib.llama_model_default_params(), lib.llama_context_default_params()
     model_options.n_gpu_layers, model_options.use_extra_bufts = 0, repacked
     model = lib.llama_model_load_from_file(os.fsencode(path), model_options)
@@ -250,7 +245,7 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
     options.kv_unified = options.swa_full = True
     context = lib.llama_init_from_model(model, options)
     found, at = [], 0
-    for n in [min(64, prompt - start) for start in range(0, prompt, 64)] + [1] * (len(ids) - prompt):
+    for n in [min(64, prompt - first) for first in range(0, prompt, 64)] + [1] * (len(ids) - prompt):
         given = np.array(ids[at : at + n], np.int32)
         flags, places = np.ones(n, np.int8), np.arange(at, at + n, dtype=np.int32)
         batch = lib.llama_batch(n_tokens=n)
