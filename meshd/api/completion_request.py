@@ -51,6 +51,7 @@ class CompletionRequest:
     echo: bool = False
     prompt_only: bool = False  # ``max_tokens`` is 0
     ignored: tuple[str, ...] = ()  # parts of the conversation that the model does not get
+    chat: Fields | None = None  # the request, if its answer is the one that a next turn will follow
 
 
 async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
@@ -88,7 +89,10 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
 
     markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     wanted = _wanted(fields, owner, node, tenant, wish)
-    return replace(wanted, parser=parser, markup=markup, stops=() if use.forced else wanted.stops, ignored=notes.names)
+    first = wanted.generations[0]
+    chat = fields if wanted.n == 1 and first.sticky and first.answers is not None and not is_continued(fields) else None
+    stops = () if use.forced else wanted.stops
+    return replace(wanted, parser=parser, markup=markup, stops=stops, ignored=notes.names, chat=chat)
 
 
 async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from meshd.api.answer import (
@@ -26,6 +27,7 @@ from meshd.api.body import (
 )
 from meshd.api.completion_request import CompletionRequest
 from meshd.api.message import Response, Writer, dump_json, json_response
+from meshd.api.next_turn import history_request
 from meshd.api.node import ApiModel
 from meshd.api.notes import ignored_headers
 from meshd.api.sse import DONE, SSE_HEADERS, frame
@@ -120,6 +122,10 @@ async def answer_openai(
             else:
                 choices.append(dump_json(await choice.whole()))
         await send_route(answer.report)
+        if wanted.chat is not None:
+            tokens = [each.token for each in answer.choices]
+            said = partial(history_request, message=choice.message(), report=answer.report)
+            node.chain.prewarm(partial(said, wanted.chat, owner, request, tokens))
         answer_tokens += 0 if wanted.prompt_only else len(answer.choices)
         if index % wanted.n == 0:
             prompt_tokens += len(request.prompt)
@@ -155,24 +161,28 @@ class _ChoiceWriter:
         self._text = text
         self._chat = chat
         self._parser = wanted.parser()
+        self._said: list[MessageDelta] = []
         self._logprobs = None if self._request.sampling.logprobs is None else _Logprobs(text, chat=chat)
 
     async def whole(self) -> dict[str, Any]:
         text, tokens = await self._echo()
-        deltas = [MessageDelta(text)]
+        self._said.append(MessageDelta(text))
         async for piece in self._answer:
             if not self._wanted.prompt_only:
-                deltas.append(self._parser.push(piece.text))
+                self._said.append(self._parser.push(piece.text))
                 tokens += self._without_end(piece.choices)
-        said = joined([*deltas, self._parser.push("", last=True)])
+        self._said.append(self._parser.push("", last=True))
         choice = self._common(await self._logprobs.told(tokens) if self._logprobs else None, self._finish_reason())
-        if not self._chat:
-            return {**choice, "text": said.content}
-        message = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
-        return {**choice, "message": message | self._delta(said)}
+        return {**choice, "message": self.message()} if self._chat else {**choice, "text": joined(self._said).content}
+
+    def message(self) -> dict[str, Any]:
+        """All that was said, as a chat's message."""
+        said = joined(self._said)
+        return {"role": "assistant", "content": None if said.calls else "", "refusal": None} | self._delta(said)
 
     async def stream(self, send: Callable[[dict[str, Any]], Awaitable[None]]) -> None:
         async def chunk(said: MessageDelta, tokens: Sequence[Choice] | None, finish: str | None = None) -> None:
+            self._said.append(said)
             logprobs = await self._logprobs.told(tokens) if self._logprobs and tokens is not None else None
             if said or logprobs or finish:
                 body = {"delta": self._delta(said)} if self._chat else {"text": said.content}

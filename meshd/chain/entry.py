@@ -29,6 +29,7 @@ from meshd.chain.drafts import Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
 from meshd.chain.places import Places
+from meshd.chain.prewarm import Prewarmer
 from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided, unguided_exits
 from meshd.chain.relay import StateSource
 from meshd.chain.request import (
@@ -37,6 +38,7 @@ from meshd.chain.request import (
     Events,
     Finished,
     GenerationRequest,
+    NextTurn,
     Observed,
     Recovery,
     RouteUse,
@@ -192,6 +194,7 @@ class Entry:
         self._streams: SessionStreams | None = None
         self.states: StateSource | None = None
         self._unfinished = Unfinished()
+        self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
         self._pace = LoadingPace()
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
         self.counters: Counter[str] = Counter()
@@ -265,8 +268,20 @@ class Entry:
         request = self._checked(request, spec)
         request = replace(request, rank=self._places.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
+        self._prewarmer.give_way()
         self._nursery.start_soon(self._run_answer, answer)
         return answer
+
+    def prewarm(self, next_turn: NextTurn) -> None:
+        """`Chain.prewarm`."""
+        if self._nursery is not None:
+            self._prewarmer.start(self._nursery, next_turn)
+
+    async def _read_only(self, request: GenerationRequest) -> None:
+        """Run a request that has no client, and so takes no place."""
+        if (spec := self._parts.served.spec) is not None:
+            answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
+            await self._one_session(answer, answer.request, answer.session)
 
     def deliver(self, source: NodeId, message: ChainMessage) -> bool:
         """Deliver a message to its session; return False if that is unknown."""

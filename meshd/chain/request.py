@@ -6,7 +6,7 @@ one `Finished`, or an exception from `meshd.errors`.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -150,10 +150,18 @@ class Events(Protocol):
         ...
 
 
+NextTurn = Callable[[], Awaitable[GenerationRequest | None]]
+"""Makes the request that reads what a chat's next turn will begin with, if that is worth it."""
+
+
 class Chain(Protocol):
     """The entry's service. Leaving the context cancels the request everywhere."""
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...
+
+    def prewarm(self, next_turn: NextTurn) -> None:
+        """Prepare a chat's next turn if the room has time (`prewarm.py`). Never waits, never fails."""
+        ...
 
     def context_length(self, spec: ModelSpec) -> int:
         """The most tokens that a prompt and its answer may have together (`context.py`)."""

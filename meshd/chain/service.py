@@ -17,7 +17,7 @@ from meshd.chain.drafts import NgramDrafts
 from meshd.chain.entry import Entry, EntryParts, NewDrafts
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay, StateSource
-from meshd.chain.request import Events, GenerationRequest
+from meshd.chain.request import Events, GenerationRequest, NextTurn
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Roster
 from meshd.eventlog import EventLog
@@ -98,6 +98,10 @@ class ChainService:
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]:
         """`chain.request.Chain`: leaving the context cancels the request everywhere."""
         return self._entry.generate(request)
+
+    def prewarm(self, next_turn: NextTurn) -> None:
+        """`chain.request.Chain`."""
+        self._entry.prewarm(next_turn)
 
     def context_length(self, spec: ModelSpec) -> int:
         """`chain.request.Chain`."""

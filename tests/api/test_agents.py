@@ -42,6 +42,9 @@ class Rehearsal:
     def context_length(self, spec: Any) -> int:
         return spec.context
 
+    def prewarm(self, next_turn: Any) -> None:
+        """Its room ends with each request."""
+
     @asynccontextmanager
     async def generate(self, request: Any) -> AsyncIterator[Any]:
         async with open_room() as room:

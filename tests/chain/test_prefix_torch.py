@@ -20,6 +20,7 @@ from meshd.chain.steps import pack_ids  # noqa: E402  # after the check for the 
 from meshd.inference.engine import Opening, Run, Sampling  # noqa: E402
 from meshd.inference.worker.client import WorkerEngine  # noqa: E402
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId  # noqa: E402
+from tests.chain.test_turns_engines import chat  # noqa: E402
 from tests.chain.worker_room import OPTIONS, worker_room  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
 
@@ -85,6 +86,8 @@ def test_warm_equals_cold(tmp_path: Path) -> None:
             resumed = await room.ask(long)
             assert resumed.finished.cached_tokens == 96, "whole blocks of a prompt that was broken off"
             assert resumed.choices == (await room.ask(replace(long, tenant="f"))).choices
+
+            await chat(room)
 
     async def off() -> None:
         options = replace(OPTIONS, prefix_bytes=0, kv_bytes=64 * MB)

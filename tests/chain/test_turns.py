@@ -11,10 +11,10 @@ from meshd.inference.hash_engine import reference
 from meshd.inference.schedule import Schedule
 from meshd.inference.text.text import HashText
 from meshd.routing.bandit import BanditPlanner
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import Health, LayerRange
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
 from tests.copies.faults import spoil
-from tests.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, room_of, virtual
+from tests.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
 
 MARKS = HashText(None).template.turns
 TOKENS = 40
@@ -132,6 +132,30 @@ async def test_a_route_with_a_released_node_reads_history_in_blocks():
         history, _ = await said(room, turn((), "Tell me more. " * 5))
         assert (await said(room, turn(history)))[1].cached_tokens == 64
         assert not any(run.answers for run in runs)
+
+
+@pytest.mark.parametrize("event", ["nothing", "a battery", "a question at once", "a question meanwhile"])
+@virtual
+async def test_idle_time_reads_the_history_as_the_next_turn_will_show_it(event):
+    async with room_of(FRONT, BACK) as room:
+        first, rows = turn(()), computed(room)
+        await said(room, first)
+        shown = turn((*first.prompt, *b"rewritten " * 200))
+        end = shown.answers[-1][1]
+
+        async def next_turn():
+            return replace(shown, prompt=shown.prompt[: end + 1], max_tokens=1, pinned=pinned(1, 2))
+
+        if event == "a battery":
+            members = room.directory.members.values()
+            room.directory = room.directory.replace(replace(one, health=Health(on_ac=False)) for one in members)
+        rows.clear()
+        room.nodes[ENTRY].service.prewarm(next_turn)
+        await trio.sleep({"a question at once": 0.1, "a question meanwhile": 0.3}.get(event, 5.0))
+        assert bool(rows) == (event in ("nothing", "a question meanwhile"))
+        await said(room, turn((), "Something else."))
+        cached = (await said(room, shown))[1].cached_tokens
+        assert {"nothing": cached == end, "a question meanwhile": 128 <= cached < 1024}.get(event, cached < 64)
 
 
 def watch_kernels(room, schedules, wrong):

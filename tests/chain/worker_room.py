@@ -19,7 +19,7 @@ from meshd.inference.engine import Choice
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import LocalModel
-from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
+from meshd.vocabulary import CAPABILITY_VERSION, Advert, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner
 from tests.fakes.services import FakeLog, FakeRoster
@@ -58,6 +58,7 @@ class WorkerRoom:
                         num_layers=spec.num_layers,
                         layers=engine.info.layers,
                         generation=1,
+                        capability_version=CAPABILITY_VERSION,
                     ),
                 ),
             )

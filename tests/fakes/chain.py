@@ -47,6 +47,10 @@ class FakeChain:
     running: int = 0
     stopped: int = 0
     context: int | None = None
+    next_turns: list = field(default_factory=list)
+
+    def prewarm(self, next_turn) -> None:
+        self.next_turns.append(next_turn)
 
     def context_length(self, spec) -> int:
         return self.context or spec.context

@@ -19,19 +19,22 @@ from meshd.models.gguf.architectures import ARCHITECTURES
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.conftest import ROOT
+from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.hub_server import Hub
 from tests.models.test_hub_gguf import met
+from tests.models.tiny_gguf import TOKENS as VOCABULARY
 from tests.models.tiny_gguf import tiny_gguf, whole_logits
 from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
 TOKENS = 40
+TOKENS_BY_TEXT = {text: token for token, text in enumerate(VOCABULARY)}
 
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tiny_gguf(tmp_path_factory.mktemp("gguf") / "tiny.gguf", seed=4)
+    return tiny_gguf(tmp_path_factory.mktemp("gguf") / "tiny.gguf", seed=4, template=CHATML)
 
 
 @pytest.fixture(scope="module")
@@ -89,6 +92,27 @@ def test_a_stage_dies_and_not_one_token_changes(room: LocalRoom, source: Path) -
     assert seen.tokens == undisturbed(source, ids, TOKENS)
     (lost,) = seen.final["recoveries"]
     assert (lost["from"], lost["to"], lost["exact"]) == ("n2", "n3", True)
+    whole(room, replicas=2)
+
+
+def test_a_chat_is_read_once_and_a_death_in_a_later_turn_changes_nothing(room: LocalRoom) -> None:
+    def framed(question):
+        letters = [[TOKENS_BY_TEXT[letter] for letter in text] for text in (f"userĊ{question}", "Ċ", "assistantĊ")]
+        return [1, *letters[0], 2, *letters[1], 1, *letters[2]]
+
+    def ask(**body):
+        return streamed(client, prompt=None, tokens=ids, max_tokens=TOKENS, **body)
+
+    ids, history = framed("Hi"), 0
+    with room.client("n1") as client:
+        for question in ("Why?", "How?", "Who?"):
+            seen = ask(route=["n1", "n2"])
+            assert seen.final["usage"]["prompt_tokens_details"]["cached_tokens"] >= history - 1
+            ids += [token for token in seen.tokens if token != 2]
+            history, ids = len(ids), [*ids, 2, TOKENS_BY_TEXT["Ċ"], *framed(question)]
+        alone = ask(route=["n3"], kv="stateless")
+        seen = ask(route=["n1", "n2"], strike=lambda _names: room.kill("n2"), after=2)
+    assert (seen.tokens, seen.final["logit"]) == (alone.tokens, alone.final["logit"])
     whole(room, replicas=2)
 
 
@@ -224,7 +248,7 @@ def test_a_node_cuts_its_layers_where_a_later_one_ends(tmp_path):
 
 def test_replicas_share_products_and_the_partners_end_changes_no_token(tmp_path):
     """n3 is the replica with most layers in common, and has not set the flag."""
-    source, ids = tiny_gguf(tmp_path / "tiny.gguf", seed=4), list(range(10, 80))
+    source, ids = tiny_gguf(tmp_path / "tiny.gguf", seed=4, template=CHATML), list(range(10, 80))
     with LocalRoom("tiny", store=pulled(source), common=["--threads", "1", "--capacity-mb", "200"]) as room:
         room.add("n1", "--layers", "0..6", "--tensor-parallel")
         room.add("n2", "--layers", "1..6", "--tensor-parallel")
@@ -253,7 +277,7 @@ def test_replicas_share_products_and_the_partners_end_changes_no_token(tmp_path)
 @pytest.mark.gpu
 def test_a_room_of_processors_and_a_gpu(tmp_path, monkeypatch, gpu_build):
     """n1 has no torch, n2 has it, n3 computes on the GPU. It ends a route, or is all of it."""
-    source, ids = tiny_gguf(tmp_path / "tiny.gguf", seed=4), list(range(10, 80))
+    source, ids = tiny_gguf(tmp_path / "tiny.gguf", seed=4, template=CHATML), list(range(10, 80))
     with LocalRoom("tiny", store=pulled(source), common=["--threads", "1"]) as room:
         room.add("n2", "--layers", "3..6", "--device", "cpu")
         monkeypatch.setenv(

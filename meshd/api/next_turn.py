@@ -1,0 +1,40 @@
+"""Predicts how a chat's next prompt will begin, for cache warming (`chain/prewarm.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, cast
+
+from meshd.api.body import EntryModel, chat_prompt
+from meshd.api.fields import Fields
+from meshd.api.notes import Notes
+from meshd.chain.request import Finished, GenerationRequest
+from meshd.chain.steps import pack_ids
+from meshd.inference.schedule import Schedule, same_ids
+
+FEW_TOKENS: Final = 8  # not worth a request of their own
+
+
+async def history_request(
+    fields: Fields,
+    owner: EntryModel,
+    asked: GenerationRequest,
+    tokens: Sequence[int],
+    *,
+    message: Mapping[str, Any],
+    report: Finished,
+) -> GenerationRequest | None:
+    """A request that reads the conversation up to the end of ``message``, which was generated as ``tokens``, on the same route.
+    None if that route has nearly all of it."""
+    results = [{"role": "tool", "tool_call_id": call["id"], "content": "?"} for call in message.get("tool_calls", ())]
+    messages = [*cast(list[object], fields.get("messages")), message, *(results or [{"role": "user", "content": "?"}])]
+    ids = await chat_prompt(fields.replaced({"messages": messages}), owner, Notes())
+    answers = owner.text.template.turns.answers(ids)
+    if not answers:
+        return None
+    end, generated = answers[-1][1], pack_ids([*asked.prompt, *tokens])
+    same = same_ids(generated, pack_ids(list(ids)))
+    if end - Schedule(len(asked.prompt), asked.answers or ()).shared(Schedule(end + 1, answers), same, 1) <= FEW_TOKENS:
+        return None
+    route = tuple(hop.node_id for hop in report.route)
+    return GenerationRequest(tuple(ids[: end + 1]), 1, pinned=route, tenant=asked.tenant, answers=answers)

@@ -1,0 +1,62 @@
+"""Cache warming: while a person reads an answer, the room reads it as the next turn will show it.
+
+Templates take reasoning out of history and rewrite tool calls, so the state of the answer as it was generated may be of no use.
+Warming is an ordinary request for one token. It has the last rank, and gives way at once to any request at this entry. What it
+has read by then is kept.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from meshd.chain.request import GenerationRequest, NextTurn
+from meshd.directory import Directory, Roster
+from meshd.errors import MeshdError
+
+log = logging.getLogger(__name__)
+
+PAUSE_S: Final = 0.2  # a program that asks again at once finds the room free
+LAST_RANK: Final = (1 << 62) - 1
+
+
+def has_time(directory: Directory, request: GenerationRequest) -> bool:
+    """Whether the request's nodes are on mains power, and have no other steps waiting."""
+    healths = [member.health for node in request.pinned if (member := directory.get(node))]
+    return not any(health.on_ac is False or health.jammed or health.queue_depth > 1 for health in healths)
+
+
+class Prewarmer:
+    """Warms for the latest chat of one entry. ``busy`` tells whether the entry has requests, and ``read`` runs one."""
+
+    def __init__(
+        self, roster: Roster, busy: Callable[[], bool], read: Callable[[GenerationRequest], Awaitable[None]]
+    ) -> None:
+        self._roster, self._busy, self._read = roster, busy, read
+        self._scope = trio.CancelScope()
+
+    def start(self, nursery: trio.Nursery, next_turn: NextTurn) -> None:
+        """`Chain.prewarm`."""
+        self.give_way()
+        self._scope = trio.CancelScope()
+        nursery.start_soon(self._warm, next_turn, self._scope)
+
+    def give_way(self) -> None:
+        """A request has come."""
+        self._scope.cancel()
+
+    async def _warm(self, next_turn: NextTurn, scope: trio.CancelScope) -> None:
+        with scope:
+            await trio.sleep(PAUSE_S)
+            try:
+                request = None if self._busy() else await next_turn()
+                if request is not None and has_time(self._roster.directory, request):
+                    await self._read(replace(request, rank=LAST_RANK))
+            except MeshdError as error:  # the next turn reads it, and reports what is wrong
+                log.debug("the next turn is not prepared: %s", error.message)
+            except Exception:  # a mistake here must not end the requests
+                log.exception("preparing the next turn")

@@ -1,0 +1,28 @@
+"""What a chat's answer asks the room to prepare."""
+
+import pytest
+import trio
+
+from meshd.inference.text.text import HashText, TemplateFacts
+from tests.api.rig import Rig
+from tests.api.test_openai import HI, ids, official
+from tests.fakes.chain import N1, N2, FakeChain
+from tests.fakes.text import EOS, ByteText
+
+ANSWER = "It is in the north of France."
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("thought", ["", "<think>Let me see.</think>"])
+def test_history_is_prepared_only_where_it_differs_from_what_was_generated(thought, stream):
+    text = ByteText(template=TemplateFacts(thinks=True, turns=HashText(None).template.turns))
+    rig = Rig(FakeChain((*ids(thought + ANSWER), EOS)), text=text)
+    with official(rig) as api:
+        list(api.chat.completions.create(model="tiny", messages=HI, stream=stream))
+    (next_turn,) = rig.chain.next_turns
+    request = trio.run(next_turn)
+    if not thought:
+        assert request is None
+        return
+    assert bytes(request.prompt) == f"user: hi\nassistant: {ANSWER}\n".encode()
+    assert (request.answers, request.pinned) == (((20, 20 + len(ANSWER)),), (N1, N2))

@@ -1,0 +1,46 @@
+"""Chats through real workers: every bit of an answer is the same, whatever was cached."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+import trio
+
+from meshd.chain.drafts import NgramDrafts
+from meshd.chain.request import GenerationRequest
+from meshd.inference.engine import Sampling
+from meshd.models.manifest import read_manifest
+from meshd.vocabulary import LayerRange
+from tests.chain.worker_room import worker_room
+
+
+async def chat(room):
+    """The last answer of a chat, and that of the same prompt read in blocks. `test_prefix_torch.py` runs it too."""
+    rng, history, answers = Random(1), (), ()
+    room.drafts = lambda _request: NgramDrafts()
+    # The question's length, the answer's, and how many of its last tokens come back as others.
+    for number, (asked, said, changed) in enumerate([(21, 30, 0), (70, 23, 9), (1, 12, 0), (9, 4, 0)]):
+        prompt = (*history, *rng.choices(range(3, 90), k=asked))
+        request = GenerationRequest(prompt, said, Sampling(logprobs=3), answers=answers)
+        warm, cold = await room.ask(request), await room.ask(replace(request, tenant=f"cold {number}"))
+        assert warm.choices == cold.choices
+        assert cold.finished.cached_tokens == 0
+        assert warm.finished.cached_tokens >= len(history) - (9 if number == 2 else 1)
+        tokens = [choice.token ^ (at >= said - changed) for at, choice in enumerate(warm.choices)]
+        history, answers = (*prompt, *tokens), (*answers, (len(prompt), len(prompt) + said))
+    return warm.choices, (await room.ask(replace(request, tenant="blocks", answers=None))).choices
+
+
+@pytest.mark.gguf
+def test_warm_equals_cold_on_llama_cpp(tmp_path):
+    pytest.importorskip("llama_cpp")
+    from tests.models.tiny_gguf import stored, tiny_gguf
+
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
+
+    async def main():
+        async with worker_room(folder, read_manifest(folder).spec, (LayerRange(0, 2), LayerRange(2, 6))) as room:
+            by_turns, in_blocks = await chat(room)
+            assert by_turns != in_blocks, "else this model does not show which kernels were used"
+
+    trio.run(main)
