@@ -75,15 +75,16 @@ class StateLookup:
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.layer_ms_64 * len(opening.layers) / 64_000
-        if not self._reuses(engine, wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
+        fetches = engine.info.rewinds and self._reuses(wanted)  # a fetch brings no recurrent state
+        if not fetches or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
             return kept
         alive()
         with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
             return await self._fetch(engine, opening, wanted, kept=kept, row_s=row_s, alive=alive)
         return kept
 
-    def _reuses(self, engine: Engine, wanted: Transcript) -> bool:
-        return engine.info.rewinds and (wanted.answered or self._settings.keep_s > 0)
+    def _reuses(self, wanted: Transcript) -> bool:
+        return wanted.answered or self._settings.keep_s > 0
 
     def _running(self) -> list[Holding]:
         return [Holding(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
@@ -91,7 +92,7 @@ class StateLookup:
     async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
         kept, layers, arith = Kept(await engine.open(opening)), opening.layers, engine.info.arith
         running = [one for one in self._running() if layers in one.parts]
-        holdings = [*running, *self._standby.catalog.values()] if self._reuses(engine, wanted) else []
+        holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
         for have, found in matches(holdings, wanted, layers, arith)[:MAX_TRIED]:
             end = min(have, wanted.end - 1)  # the last row is computed, to draw a token
             if end <= kept.have:
@@ -119,7 +120,7 @@ class StateLookup:
             kept = await self._restore(engine, ask, kept, None)
             return kept.have
 
-        if self._disk is not None and self._reuses(engine, wanted):
+        if self._disk is not None and self._reuses(wanted):
             await self._disk.load(engine, opening.layers, wanted, have=kept.have, restore=restore, alive=alive)
         return kept
 
@@ -216,7 +217,7 @@ class StateLookup:
     def places(self, engine: Engine, ask: Locate) -> Located:
         """What this node has of a transcript, computed in its own arithmetic or, for a resume, in any."""
         most: Counter[LayerRange] = Counter()
-        if ask.digest == engine.info.spec.digest and self._reuses(engine, ask.transcript):
+        if ask.digest == engine.info.spec.digest and self._reuses(ask.transcript):
             for one in (*self._running(), *self._standby.catalog.values(), *self.prompts.values()):
                 usable = one.usable(ask.transcript, engine.info.arith)
                 most |= Counter(

@@ -1,14 +1,18 @@
 """The sending side of replication: one task for each hop copies its new positions to its standbys.
 
 Only final positions are copied, never drafts. They are the same whichever attempt or replica computed them, so a late or repeated
-piece does no harm. Pieces go to a peer one at a time; under load they become larger and rarer.
+piece does no harm. Pieces go to a peer one at a time; under load they become larger and rarer. Recurrent state
+follows now and then (`snapshots.py`).
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -21,6 +25,7 @@ from meshd.copies.messages import Ack, CopyOffer, Fragment
 from meshd.copies.pacing import INTERVAL_S, Pacer, RateLimit
 from meshd.copies.placement import standbys
 from meshd.copies.settings import CopySettings
+from meshd.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
 from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
 from meshd.inference.engine import Engine, Export, Ran, Run
@@ -38,7 +43,6 @@ _SMALL_BYTES: Final = 384 << 10
 _BACKLOG_PIECES: Final = 6
 _BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
 _UNACKED: Final = 16  # fragments
-_SNAPSHOT_MS_PER_MB: Final = 200.0  # compute that must be at stake before a recurrent state is sent again
 
 _log = logging.getLogger(__name__)
 
@@ -54,12 +58,12 @@ class _Path:
 
 @dataclass(slots=True)
 class _Feed:
-    """The stream to one standby, with the positions and tokens that it has."""
+    """The stream to one standby, with the positions and tokens that it has, and the position of its last snapshot."""
 
     stream: Stream | None = None
     have: int = 0
     told: int = 0
-    snapshot_bytes: int = 0
+    snapshot_at: int = 0
     row_bytes: int = 0
 
 
@@ -75,6 +79,8 @@ class _Replicated:
     owed_rows: float = 0.0
     slack: float = 1.0
     reading: bool = False
+    hurried: bool = False
+    spacing: SnapshotSpacing = field(default_factory=SnapshotSpacing)
     due: trio.Event = field(default_factory=trio.Event)
 
 
@@ -101,8 +107,10 @@ class CopySender:
     @property
     def behind(self) -> int:
         """The positions of running sessions that their standbys lack."""
+        engine = self._served.engine
+        recurrent = engine is not None and not engine.info.rewinds
         return sum(
-            max(0, one.hop.final - min(feed.have for feed in one.feeds.values()))
+            max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
             for one in self._replicated.values()
             if one.feeds and self._runs(one.hop)
         )
@@ -127,6 +135,7 @@ class CopySender:
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
+        one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
         one.reading = run.start + run.n < run.prompt_len
         if not (run.start or one.reading):  # a prompt of one chunk: its first token goes first
@@ -137,6 +146,7 @@ class CopySender:
     def hurry(self) -> None:
         """Copy everything now."""
         for one in self._replicated.values():
+            one.hurried = True
             one.due.set()
 
     def _runs(self, hop: HopSession) -> bool:
@@ -152,12 +162,8 @@ class CopySender:
                     return
                 one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
                 self._place(one)
-                end = one.hop.final
-                # Later layers first: the rows between two standbys are in no log, so the later one must not need them.
-                # A recurrent state is read where the session is by then, so there they go last.
-                recurrent = any(feed.snapshot_bytes for feed in one.feeds.values())
-                for standby, feed in list(one.feeds.items())[:: 1 if recurrent else -1]:
-                    await self._try(one, standby, feed, end)
+                if (engine := self._served.engine) is not None:
+                    await self._catch_up(engine, one)
         finally:
             del self._replicated[one.hop]
             for standby in list(one.feeds):
@@ -179,17 +185,53 @@ class CopySender:
             hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
         healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
         load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
-        snapshots_mb = sum(feed.snapshot_bytes for feed in one.feeds.values()) / MB
-        one.slack = 1.0 + load + snapshots_mb * _SNAPSHOT_MS_PER_MB / self._settings.lag_ms
+        one.slack = 1.0 + load
 
-    async def _try(self, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
-        engine = self._served.engine
-        if engine is None or feed.have >= end:
-            return
-        try:
-            await self._advance(engine, one, standby, feed, end)
+    async def _catch_up(self, engine: Engine, one: _Replicated) -> None:
+        """Later layers go first: the rows between two standbys are in no log, so the later one must not need them."""
+        end = one.hop.final
+        for standby, feed in list(one.feeds.items())[::-1]:
             if feed.have < end:
-                one.due.set()
+                with self._failures(one, standby):
+                    await self._advance(engine, one, standby, feed, end)
+                    if feed.have < end:
+                        one.due.set()
+        if not engine.info.rewinds and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
+            behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
+            if behind > 0 and (one.hurried or one.spacing.due(behind, reading=one.reading)):
+                await self._send_snapshot(engine, one)
+
+    async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
+        """Bring all standbys to the recurrent state of one position."""
+        position, reading, one.hurried, one.spacing = 0, one.reading, False, SnapshotSpacing()
+
+        async def put(standby: Hop, feed: _Feed, piece: bytes) -> None:
+            await self._send_piece(one, standby, feed, piece, feed.have)
+            one.spacing.size_bytes += len(piece)
+
+        for standby, feed in list(one.feeds.items())[::-1]:
+            path = self._paths[standby.node_id]
+            with self._failures(one, standby):
+                async with path.turn:
+                    position = await export_snapshot(
+                        engine,
+                        one.hop,
+                        standby.layers,
+                        partial(put, standby, feed),
+                        position=position,
+                        most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
+                    )
+                while feed.have < position:
+                    await self._advance(engine, one, standby, feed, position)
+                feed.snapshot_at = position
+        if position and not reading:
+            one.spacing.passed_rows = max(0, one.hop.final - position)
+
+    @contextmanager
+    def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:
+        """Leave a standby alone for a while if sending to it fails."""
+        try:
+            yield
         except NeedRows:
             pass  # evicted or ended here; the chain fills it again if it goes on
         except (MeshdError, trio.TooSlowError) as error:
@@ -213,18 +255,26 @@ class CopySender:
             return
         path = self._paths[standby.node_id]
         async with path.turn:
-            size = min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S
+            size = self._piece_bytes(path, PIECE_BYTES[1])
             if not one.reading:  # else the engine exports only one piece for each chunk, and the copy must keep up
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
-            size = int(min(PIECE_BYTES[1], max(PIECE_BYTES[0], size)))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
-            rest = await self._send_paced(path, feed.stream, memoryview(made.piece))
-            last, feed.told = Fragment(rest, self._transcript(hop, standby).since(feed.told)), hop.transcript.end
-            await self._send(path, feed.stream, last)
-            if await _ack(feed.stream) != made.end:
-                raise BadFrame("the standby acknowledged another position")
-        feed.row_bytes = (len(made.piece) - made.snapshot_bytes) // max(1, made.end - feed.have)
-        feed.have, feed.snapshot_bytes = made.end, made.snapshot_bytes
+            await self._send_piece(one, standby, feed, made.piece, made.end)
+        feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
+
+    def _piece_bytes(self, path: _Path, most: int) -> int:
+        return int(min(most, max(PIECE_BYTES[0], min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S)))
+
+    async def _send_piece(self, one: _Replicated, standby: Hop, feed: _Feed, piece: bytes, end: int) -> None:
+        """Send a piece on an open stream, and wait until the standby has stored it and has ``end`` positions."""
+        path, stream = self._paths[standby.node_id], feed.stream
+        if stream is None:
+            raise PeerError("the standby has no stream")
+        rest = await self._send_paced(path, stream, memoryview(piece))
+        last, feed.told = Fragment(rest, self._transcript(one.hop, standby).since(feed.told)), one.hop.transcript.end
+        await self._send(path, stream, last)
+        if await _ack(stream) != end:
+            raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
         """A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic."""

@@ -22,6 +22,7 @@ from meshd.copies.messages import CopyOffer, FetchState, Locate
 from meshd.copies.placement import StateAt, compatible, cover, holders
 from meshd.copies.sender import PIECE_BYTES, CopySender
 from meshd.copies.settings import CopySettings
+from meshd.copies.snapshots import export_snapshot
 from meshd.copies.standby import Standby
 from meshd.directory import Roster
 from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady
@@ -140,7 +141,8 @@ class CopyService:
             holding.parts[hop.layers] = hop.reusable
 
     def _save(self, hop: HopSession) -> None:
-        if self._disk is not None and (engine := self._served.engine) is not None and self._served.layout:
+        engine = self._served.engine  # recurrent state is not written to the disk
+        if self._disk is not None and engine is not None and engine.info.rewinds and self._served.layout:
             reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
             self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
 
@@ -178,10 +180,16 @@ class CopyService:
             start, end = max(hop.layers.start, new.info.layers.start), min(hop.layers.end, new.info.layers.end)
             if start >= end:
                 continue
-            part, final = LayerRange(start, end), hop.final
-            offer = CopyOffer(hop.session, part, hop.transcript)
             with contextlib.suppress(MeshdError):  # then these layers are computed again
-                async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
-                    while (have := holding.parts[part]) < final:
-                        made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))
-                        holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))
+                await self._copy_part(old, new, hop, LayerRange(start, end))
+
+    async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
+        offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final
+        async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
+            if not old.info.rewinds:
+                final = await export_snapshot(
+                    old, hop, part, lambda data: new.store(StorePiece(hop.session, part, 0, data))
+                )
+            while (have := holding.parts[part]) < final:
+                made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))
+                holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))

@@ -22,7 +22,7 @@ from meshd.vocabulary import MB, NodeId
 SILENT_S: Final = 120.0
 HOLD_S: Final = 60.0  # a copy outlives its stream at least this long: a takeover or a resume may follow
 MAX_STREAMS: Final = 256
-MAX_BUFFERED_BYTES: Final = 60 * MB  # of all pieces under way; recurrent states are large
+MAX_BUFFERED_BYTES: Final = 60 * MB  # of all pieces under way
 
 
 class Standby:
@@ -100,7 +100,7 @@ class Standby:
     async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:
         """Open the engine's copy from the best earlier one that it has not evicted; return the positions that it has."""
         earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
-        for shared, base in matches(earlier if engine.info.rewinds else (), offer.transcript, offer.layers, arith):
+        for shared, base in matches(earlier, offer.transcript, offer.layers, arith):
             holding.sources = base.sources | holding.sources
             if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
                 if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:

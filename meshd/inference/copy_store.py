@@ -1,7 +1,8 @@
 """KV cache replication inside an engine: the format of a copy, and the store of copies that a standby keeps. Pure.
 
 A copy is kept layer by layer, so replicas with different ranges can stand in for each other. Each layer has a *plane*: a fixed
-number of bytes for every position (its keys and values). A recurrent layer has a *snapshot* of its state instead. What the bytes
+number of bytes for every position (its keys and values). A recurrent layer has a *snapshot* of its state instead. Snapshots are
+large, so they travel in pieces of their own, a few layers at a time, and count once all layers have one. What the bytes
 mean is up to the engine; `EngineInfo.layout` names it.
 
 Copies are plain bytes beside the engine's own memory. Every piece is checked here before it is stored, so an engine's library
@@ -18,14 +19,12 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, StorePiece
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
 from meshd.links.codec import Position, pack, unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
 RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
-MAX_SNAPSHOT_BYTES: Final = 52 << 20  # of all layers of a stage: they travel in one piece
 _HASH_BYTES: Final = 32
-_SNAPSHOTS: Final = 2  # the latest may be one step ahead of the step that is sent again
 
 Bytes = bytes | memoryview
 
@@ -34,7 +33,7 @@ class StateRows(Struct, array_like=True):
     """Positions ``[start, start + n)`` of a session, with one plane and one snapshot for each layer.
 
     ``log`` is their part of the boundary log; it is empty where that is not known. ``snapshots`` are the recurrent states after
-    the last of these positions, or none.
+    the last of these positions, or none. A piece has either positions or the snapshots of some layers.
     """
 
     start: Position
@@ -88,7 +87,8 @@ class _Column:
 
     def up_to(self, end: int) -> _Column:
         end = max(self.first, min(end, self.end))
-        return _Column(self.width, self.first, end, self.data[: (end - self.first) * self.width])
+        snapshots = {at: snapshot for at, snapshot in self.snapshots.items() if at <= end}
+        return _Column(self.width, self.first, end, self.data[: (end - self.first) * self.width], snapshots)
 
 
 @dataclass(slots=True)
@@ -107,8 +107,22 @@ class Copy:
         if len(columns) < len(layers) or any(column.first > start for column in columns):
             return 0
         end = min(end, *(column.end for column in columns))
-        taken = [set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers]
-        return max((at for at in set.intersection(*taken) if at <= end), default=0) if taken else end
+        if self.recurrent.isdisjoint(range(layers.start, layers.end)):
+            return end
+        return max((at for at in self._whole_snapshots(layers) if at <= end), default=0)
+
+    def _whole_snapshots(self, layers: LayerRange) -> set[int]:
+        """The positions at which all recurrent layers among ``layers`` have a snapshot."""
+        return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
+
+    def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
+        """The last whole one stays too: this one may never be finished, or lie beyond the step that is sent again."""
+        before = max(self._whole_snapshots(layers) - {position}, default=None)
+        for layer, snapshot in enumerate(snapshots, layers.start):
+            if snapshot:
+                column = self.planes[layer]
+                column.snapshots = {at: old for at, old in column.snapshots.items() if at == before}
+                column.snapshots[position] = snapshot
 
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
         """Positions ``[start, end)``, in order. Every part has the snapshots at ``end``."""
@@ -153,12 +167,24 @@ class CopyStore:
         if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):
             raise NeedRows(have)
         sizes = self._form.sizes(ask.part)
-        # A recurrent state exists only at the session's end. Such sessions have no drafts, so all their positions are final.
-        end = have if any(snapshot for _, snapshot in sizes) else min(have, ask.end)
         most = max(1, ask.most_bytes // (self._form.log_bytes + sum(width for width, _ in sizes)))
-        rows = read(min(end, ask.start + most))
-        body = pack(_Piece(self._model, ask.session, ask.part, rows))
-        return Exported(rows.start + rows.n, sum(map(len, rows.snapshots)), hashlib.sha256(body).digest() + body)
+        rows = read(min(have, ask.end, ask.start + most))
+        return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows))
+
+    def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[bytes]) -> Exported:
+        """Encode the next piece of ``snapshots``, which are those of ``ask.layers``. It is empty if no layer is left."""
+        chosen, layer, size = [b""] * len(ask.part), max(ask.layer, ask.part.start), 0
+        while layer < ask.part.end:
+            snapshot = snapshots[layer - ask.layers.start]
+            if size and snapshot and size + len(snapshot) > ask.most_bytes:
+                break
+            chosen[layer - ask.part.start], layer, size = snapshot, layer + 1, size + len(snapshot)
+        rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=chosen)
+        return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
+
+    def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
+        body = pack(_Piece(self._model, session, layers, rows))
+        return hashlib.sha256(body).digest() + body
 
     def begin(self, ask: BeginCopy) -> int:
         """Make or reopen a copy; return the position from which it lacks rows."""
@@ -180,18 +206,20 @@ class CopyStore:
         return min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
 
     def store_untrusted(self, ask: StorePiece) -> int:
-        """Check a piece and append it; return its end."""
+        """Check a piece and add it; return its end. Snapshots add no positions, so theirs is ``ask.start``."""
         rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
         fits, copy, end = self._make_room(len(ask.piece)), self._copies.get(ask.session), rows.start + rows.n
         if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
             raise Busy("no room for this copy")
+        if not rows.n:
+            copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
+            copy.measure()
+            return ask.start
         columns = [copy.planes[layer] for layer in numbers]
         if any(column.end < rows.start for column in columns):
             raise BadTensor(f"a piece from position {rows.start} leaves a gap in its copy")
         for column, plane in zip(columns, rows.planes, strict=True):
             column.extend(rows.start, end, plane)
-        for column, snapshot in zip(columns, rows.snapshots, strict=False):
-            column.snapshots = dict([*column.snapshots.items(), (end, snapshot)][-_SNAPSHOTS:])
         if rows.log:
             log = copy.logs.get(ask.layers.end)
             if log is None or log.end < rows.start:
@@ -234,12 +262,14 @@ class CopyStore:
         except BadFrame as error:
             raise BadTensor(f"not a piece of a copy: {error.message}") from None
         rows, sizes = piece.rows, self._form.sizes(ask.layers)
-        if (piece.model, piece.session, piece.layers, rows.start) != (self._model, ask.session, ask.layers, ask.start):
+        start = rows.start if rows.n else ask.start
+        if (piece.model, piece.session, piece.layers, start) != (self._model, ask.session, ask.layers, ask.start):
             raise BadTensor("a piece of another model, layout, session, range or position")
         if (
-            not rows.n
+            bool(rows.n) == any(rows.snapshots)
             or [len(plane) for plane in rows.planes] != [rows.n * width for width, _ in sizes]
-            or [len(snapshot) for snapshot in rows.snapshots] not in ([], [snapshot for _, snapshot in sizes])
+            or len(rows.snapshots) not in (0, len(sizes))
+            or any(len(snapshot) not in (0, size) for snapshot, (_, size) in zip(rows.snapshots, sizes, strict=False))
             or len(rows.log) not in (0, rows.n * self._form.log_bytes)
         ):
             raise BadTensor(f"a piece whose sizes are not those of {rows.n} positions of layers {ask.layers}")

@@ -189,14 +189,30 @@ class Export(Packed, frozen=True):
     most_bytes: Size
 
 
+class ExportSnapshot(Packed, frozen=True):
+    """Asks for a piece of the recurrent state of ``part``, from ``layer`` on, in about ``most_bytes``.
+
+    ``position`` 0 takes a new snapshot where the session is now. Later pieces name its position, since the session goes on.
+    """
+
+    KIND = "export_snapshot"
+
+    session: SessionName
+    layers: LayerRange
+    part: LayerRange
+    position: Position
+    layer: Size
+    most_bytes: Size
+
+
 class Exported(Packed, frozen=True):
-    """A piece that ends before position ``end``. ``snapshot_bytes`` of it are recurrent state."""
+    """A piece that ends before position ``end``. A piece of a snapshot ends before ``next_layer``."""
 
     KIND = "exported"
 
     end: Position
-    snapshot_bytes: Size
     piece: bytes
+    next_layer: Size = 0
 
 
 class BeginCopy(Packed, frozen=True):
@@ -371,8 +387,9 @@ class Engine(Protocol):
         shortly. Never waits, never fails."""
         ...
 
-    async def export(self, ask: Export) -> Exported:
-        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``."""
+    async def export(self, ask: Export | ExportSnapshot) -> Exported:
+        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``.
+        An engine that makes copies and is not one that ``rewinds`` has snapshots."""
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:

@@ -34,6 +34,7 @@ from meshd.inference.engine import (
     EngineInfo,
     Export,
     Exported,
+    ExportSnapshot,
     Opening,
     Ran,
     Restore,
@@ -316,8 +317,10 @@ class HashSessions:
             raise NeedRows(start)
         return b"".join(state.log[start:end])
 
-    def export(self, ask: Export) -> Exported:
+    def export(self, ask: Export | ExportSnapshot) -> Exported:
         """`Engine.export`."""
+        if isinstance(ask, ExportSnapshot):  # it has no recurrent layers
+            raise NeedRows(0)
         state = self._states.get((ask.session, ask.layers)) or HashState([])
 
         def read(end: int) -> StateRows:
@@ -601,7 +604,7 @@ class HashEngine:
         self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))
         self._info = replace(self._info, kv_tokens=tokens_held(self._info.spec, self._info.layers, kv_bytes))
 
-    async def export(self, ask: Export) -> Exported:
+    async def export(self, ask: Export | ExportSnapshot) -> Exported:
         await trio.lowlevel.checkpoint()
         return self._sessions.export(ask)
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from meshd.errors import BadTensor, NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, Restore, StorePiece
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.copies import WorkerCopies
 from meshd.inference.worker.messages import Positions
 from meshd.inference.worker.sessions import Sessions
@@ -38,6 +38,15 @@ class Worker:
         while at < end:
             piece = self.ask(Export(session, layers, part, at, end, next(sizes)), Exported).piece
             at = other.ask(StorePiece(session, part, at, piece)).have
+        for piece in self.snapshot(layers, part, session) if self.stage.checkpoints else ():
+            assert other.ask(StorePiece(session, part, at, piece)).have == at
+
+    def snapshot(self, layers, part, session="s"):
+        """One piece for each recurrent layer."""
+        made = Exported(0, b"", part.start)
+        while made.next_layer < part.end:
+            made = self.ask(ExportSnapshot(session, layers, part, made.end, made.next_layer, 1), Exported)
+            yield made.piece
 
     def restore(self, layers, end, session="s", source="s", prompt=PROMPT, **more):
         return self.ask(Restore(session, layers, source, 0, end, prompt, 0, **more)).have
@@ -64,15 +73,15 @@ def there_and_back(make, count, cut):
     assert lane.restore(whole, COPIED, "t", "t") == lane.restore(front, COPIED, "u", "t") == COPIED
     np.testing.assert_array_equal(lane.step(whole, COPIED, IDS[COPIED:END], "t"), truth)
     np.testing.assert_array_equal(lane.stage.boundary(lane.sessions.get("u", front).state, 0, COPIED), sent)
-    if lane.stage.packs:
-        for session, end, more in (
-            ("v", 67, {}),
-            ("w", 73, {"running": True}),
-            ("x", 73, {"running": True, "move": True}),
-        ):
-            have = lane.restore(whole, end, session, "t", **more)
-            assert have >= 64
-            np.testing.assert_array_equal(lane.step(whole, have, IDS[have:END], session)[COPIED - END :], truth)
+    later = 0 if lane.stage.packs else COPIED  # a recurrent state is known only from the copy's end on
+    for session, end, more in (
+        ("v", max(67, later), {}),
+        ("w", max(73, later + 1), {"running": True}),
+        ("x", max(73, later + 1), {"running": True, "move": True}),
+    ):
+        have = lane.restore(whole, end, session, "t", **more)
+        assert have >= 64
+        np.testing.assert_array_equal(lane.step(whole, have, IDS[have:END], session)[COPIED - END :], truth)
 
 
 @pytest.fixture
@@ -156,6 +165,26 @@ def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the
     assert standby.restore(layers, n, prompt=n) == n
     source.copy_to(standby, layers, layers, n + 8)
     np.testing.assert_array_equal(standby.step(layers, n, IDS[:8], prompt=n), truth)
+
+
+@pytest.mark.gguf
+def test_a_snapshot_counts_when_it_is_whole_and_its_session_goes_on_meanwhile(llama_stages):
+    layers, make = LayerRange(0, 6), llama_stages("qwen35")
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:PROMPT])
+    source.copy_to(standby, layers, layers, PROMPT)
+    for at in (PROMPT, 72, 74):  # the first two are given up
+        source.step(layers, at, IDS[at : at + 2])
+        standby.ask(StorePiece("s", layers, at, source.ask(Export("s", layers, layers, at, END, MB), Exported).piece))
+        pieces = source.snapshot(layers, layers)
+        standby.ask(StorePiece("s", layers, at + 2, next(pieces)))
+        assert standby.restore(layers, END, "torn") == PROMPT
+    truth = source.step(layers, COPIED, IDS[COPIED:END])
+    for piece in pieces:
+        standby.ask(StorePiece("s", layers, COPIED, piece))
+    assert not source.sessions.get("s", layers).snapshots
+    assert standby.restore(layers, END) == COPIED
+    np.testing.assert_array_equal(standby.step(layers, COPIED, IDS[COPIED:END]), truth)
 
 
 @pytest.mark.gguf

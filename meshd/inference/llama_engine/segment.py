@@ -21,7 +21,7 @@ from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, opera
 from meshd.inference.llama_engine.graph import LOGITS, Pass
 from meshd.inference.llama_engine.library import Context, Model, widen
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
-from meshd.inference.llama_engine.pool import PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.models.gguf.architectures import (
@@ -180,22 +180,28 @@ class Segment:
         numbers = enumerate(self._blocks, self.layers.start)
         return {block: layer - layers.start for layer, block in numbers if layer in layers}
 
-    def read(self, sequence: int, start: int, end: int) -> tuple[dict[int, Array], dict[int, bytes]]:
-        """The planes of positions ``[start, end)`` and the current snapshots, by block."""
+    def snapshots(self, sequence: int) -> dict[int, bytes]:
+        """The present recurrent states, by block."""
         form = self.format
-        self._context.share(sequence, self._passing, start, end)
+        self._context.share(sequence, self._passing, 0, 0)
         data = self._context.read_sequence(self._passing)
         self._context.forget(self._passing)
-        if found := form.split(data, start, end - start):
+        return form.snapshots(data)
+
+    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+        """The planes of positions ``[start, end)``, by block."""
+        form = self.format
+        self._context.share(sequence, self._passing, start, end)
+        self._context.share(GONE, self._passing, 0, 0)  # leaves the recurrent state behind
+        data = self._context.read_sequence(self._passing)
+        self._context.forget(self._passing)
+        if (found := form.split(data, start, end - start)) is not None:
             return found
         if end - start == 1:
             raise EngineFailed(f"llama.cpp has no keys for position {start}")
         # The library leaves out what lies beyond a sliding window, counted from the last position that it is asked for.
-        (early, _), (late, snapshots) = (
-            self.read(sequence, start, (start + end) // 2),
-            self.read(sequence, (start + end) // 2, end),
-        )
-        return {block: np.concatenate([early[block], late[block]]) for block in early}, snapshots
+        early, late = self.read(sequence, start, (start + end) // 2), self.read(sequence, (start + end) // 2, end)
+        return {block: np.concatenate([early[block], late[block]]) for block in early}
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
         """Append positions to a sequence that will grow to ``end``. Raises Busy."""

@@ -28,7 +28,7 @@ import numpy as np
 
 from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
-from meshd.inference.copy_store import MAX_SNAPSHOT_BYTES, StateRows
+from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.checkpoints import Sequences, StateCheckpoint, checkpoint_for
 from meshd.inference.llama_engine.devices import unused_features
@@ -95,10 +95,12 @@ class LlamaState:
         """Drop positions from ``n`` on, including those of a failed step. A recurrent state goes back to a checkpoint."""
         if self.sequence is not None:
             self.checkpoints = [each for each in self.checkpoints if each.position <= n]
-            if self._stage.checkpoints:
-                n = self.checkpoints[-1].position if self.checkpoints else 0
-            self.have = n
-            self._stage.go_back(self.sequence, n, self.checkpoints[-1] if self.checkpoints else None)
+            self.have = self.checkpointed(n) if self._stage.checkpoints else n
+            self._stage.go_back(self.sequence, self.have, self.checkpoints[-1] if self.checkpoints else None)
+
+    def checkpointed(self, end: int) -> int:
+        """The position of the last checkpoint up to ``end``, or 0."""
+        return max((each.position for each in self.checkpoints if each.position <= end), default=0)
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
@@ -291,7 +293,7 @@ class LlamaStage:
         try:
             for together in self._passes(items):
                 for item in together if self.checkpoints else ():
-                    self._checkpoint(item)
+                    self._checkpoint(item.state, checkpoint_for(item.start, item.prompt_len))
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -395,15 +397,16 @@ class LlamaStage:
     @property
     def layout(self) -> str:
         """A position is its keys, then its values, in half precision. Empty where the state cannot be copied."""
-        return "" if self._why_no_copies else f"llama.cpp {VERSION} 1"
+        # Released nodes expect recurrent states within the pieces of positions.
+        return "" if self._why_no_copies else f"llama.cpp {VERSION} {2 if self.checkpoints else 1}"
 
     @property
     def _why_no_copies(self) -> str:
         try:
-            size = sum(snapshot for _, snapshot in self.sizes(self.layers))
+            self.sizes(self.layers)
         except EngineFailed as error:
             return error.message
-        return f"{size // MB} MB of recurrent state is too much" if size > MAX_SNAPSHOT_BYTES else ""
+        return ""
 
     @property
     def log_bytes(self) -> int:
@@ -420,17 +423,22 @@ class LlamaStage:
         return all_finite(rows.planes, "fp16") and all_finite([rows.log, *rows.snapshots], "fp32")
 
     def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
-        planes, snapshots = [], []
+        planes = []
         for segment in self._segments_of(part):
-            by_block, states = segment.read(state.sequence, start, end)
-            for block in segment.blocks_of(part):
-                planes.append(memoryview(by_block[block].ravel() if block in by_block else b""))
-                snapshots.append(states.get(block, b""))
+            by_block = segment.read(state.sequence, start, end)
+            planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks_of(part)]
         logged = part.end == state.layers.end < self.num_layers and start >= state.log_from
         log = state.boundary(start, end).tobytes() if logged else b""
-        return StateRows(
-            start, end - start, planes, memoryview(log), snapshots if end == state.have and any(snapshots) else ()
-        )
+        return StateRows(start, end - start, planes, memoryview(log))
+
+    def snapshots(self, state: Any) -> list[bytes]:
+        """`worker.copies.RecurrentStage.snapshots`."""
+        found = [(segment, segment.snapshots(state.sequence)) for segment in self._segments_of(state.layers)]
+        return [states.get(block, b"") for segment, states in found for block in segment.blocks_of(state.layers)]
+
+    def reach(self, state: LlamaState, end: int) -> int:
+        """`worker.copies.RecurrentStage.reach`."""
+        return state.have if end >= state.have else state.checkpointed(end)
 
     def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
         sequence, start = self._sequence(state), state.have
@@ -446,6 +454,8 @@ class LlamaStage:
             state.cut_back(start)
             raise
         state.have = end
+        if self.checkpoints:
+            self._checkpoint(state, StateCheckpoint(end, turn=0))
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         self._sequences.tidy()
@@ -477,12 +487,11 @@ class LlamaStage:
             for segment in self._segments:
                 segment.pool.resume(checkpoint.sequence, sequence)
 
-    def _checkpoint(self, item: Item) -> None:
-        """Keep the recurrent state that the pass of ``item`` is about to change, if a checkpoint is due."""
-        checkpoint = checkpoint_for(item.start, item.prompt_len)
-        if checkpoint is not None and self._sequences.add(item.state, checkpoint):
+    def _checkpoint(self, state: LlamaState, checkpoint: StateCheckpoint | None) -> None:
+        """Keep the session's present recurrent state in ``checkpoint``, if one is due and there is a place."""
+        if checkpoint is not None and self._sequences.add(state, checkpoint):
             for segment in self._segments:
-                segment.pool.checkpoint(item.state.sequence, checkpoint.sequence)
+                segment.pool.checkpoint(self._sequence(state), checkpoint.sequence)
 
     def begin_with(self, state: LlamaState, source: LlamaState, tokens: int) -> None:
         """Give an empty session the first ``tokens`` of another."""

@@ -92,8 +92,8 @@ class SequenceFormat:
         totals[block] = at + size
         return _Tensor(block, head, at, size, transposed)
 
-    def split(self, data: Array, start: int, n: int) -> tuple[dict[int, Array], dict[int, bytes]] | None:
-        """The planes and snapshots in ``data``, by block. None if it lacks positions: they have left a sliding window."""
+    def split(self, data: Array, start: int, n: int) -> dict[int, Array] | None:
+        """The planes in ``data``, by block. None if it lacks positions: they have left a sliding window."""
         planes: dict[int, Array] = {block: np.empty((n, width), np.uint8) for block, width in self.widths.items()}
         at = _PREFIX_BYTES
         for cache in self._caches:
@@ -109,15 +109,19 @@ class SequenceFormat:
                 if tensor.transposed:
                     values = values.view(_HALF).reshape(-1, n).T.copy().view(np.uint8)
                 planes[tensor.block][:, tensor.at : tensor.at + tensor.size] = values.reshape(n, -1)
-        snapshots = dict.fromkeys(self.snapshot_bytes, b"")
-        at += 8 + len(self._numbers)
+        return planes
+
+    def snapshots(self, data: Array) -> dict[int, bytes]:
+        """The recurrent states with which ``data`` ends, by block."""
+        parts: dict[int, list[Array]] = {block: [] for block in self.snapshot_bytes}
+        at = len(data) - sum(_HEAD_BYTES + tensor.size for tensor in self._states)
         for tensor in self._states:
             at += _HEAD_BYTES + tensor.size
-            snapshots[tensor.block] += data[at - tensor.size : at].tobytes()
-        return planes, snapshots
+            parts[tensor.block].append(data[at - tensor.size : at])
+        return {block: b"".join(tensors) for block, tensors in parts.items()}
 
     def join(self, start: int, n: int, planes: Mapping[int, Bytes], snapshots: Mapping[int, bytes]) -> bytes:
-        """The inverse of `split`. Blocks that are not given are filled with zeros."""
+        """The inverse of `split` and `snapshots`. Blocks that are not given are filled with zeros."""
         parts = [self._prefix]
         for cache in self._caches:
             cells = np.where(

@@ -32,6 +32,7 @@ from meshd.inference.engine import (
     EngineInfo,
     Export,
     Exported,
+    ExportSnapshot,
     Lend,
     Lent,
     Opening,
@@ -261,7 +262,7 @@ class WorkerEngine:
     async def open(self, opening: Opening) -> int:
         return await self._positions(opening)
 
-    async def export(self, ask: Export) -> Exported:
+    async def export(self, ask: Export | ExportSnapshot) -> Exported:
         return Exported.read_untrusted(await self._call(ask.message()))
 
     async def begin_copy(self, ask: BeginCopy) -> int:

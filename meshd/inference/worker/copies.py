@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import numpy as np
 
 from meshd.errors import NeedRows
 from meshd.inference.copy_store import Bytes, CopyStore, StateFormat, StateRows
-from meshd.inference.engine import BeginCopy, Export, Exported, Restore, StorePiece
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.messages import EndCopy, Positions
 from meshd.inference.worker.sessions import Sessions, State
 from meshd.inference.worker.stage import Stage
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
-KINDS: Final = frozenset(shape.KIND for shape in (Export, BeginCopy, StorePiece, Restore, EndCopy))
+KINDS: Final = frozenset(shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, StorePiece, Restore, EndCopy))
 _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
 
 
@@ -53,6 +53,18 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
 
+class RecurrentStage(Protocol):
+    """What a `CopyingStage` with `Stage.checkpoints` offers too."""
+
+    def snapshots(self, state: Any) -> list[bytes]:
+        """The present recurrent state of each of the session's layers."""
+        ...
+
+    def reach(self, state: Any, end: int) -> int:
+        """The last position up to ``end`` whose recurrent state the session has."""
+        ...
+
+
 def all_finite(buffers: Iterable[Bytes], dtype: str) -> bool:
     """Whether no value in ``buffers`` is NaN or infinite."""
     kind, exponent = _EXPONENTS[dtype]
@@ -77,6 +89,8 @@ class WorkerCopies:
         match message.kind:
             case Export.KIND:
                 return self._export(Export.read_untrusted(message)).message()
+            case ExportSnapshot.KIND:
+                return self._export_snapshot(ExportSnapshot.read_untrusted(message), now).message()
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
                 self._stage.state(begin.layers)  # refuses layers that are not held
@@ -103,19 +117,40 @@ class WorkerCopies:
             ask, found.state.have, lambda end: self._stage.read_rows(found.state, ask.part, ask.start, end)
         )
 
+    def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
+        """A snapshot is held until the part with the session's first layer has left, which goes last."""
+        found = self._sessions.get(ask.session, ask.layers)
+        if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
+            raise NeedRows(0)
+        position = ask.position or found.state.have
+        if position not in found.snapshots:
+            if position != found.state.have:
+                raise NeedRows(found.state.have)
+            found.snapshots = dict(list(found.snapshots.items())[-1:])  # a hand-over may run beside the sender
+            found.snapshots[position] = cast(RecurrentStage, self._stage).snapshots(found.state)
+            self._sessions.touch(ask.session, ask.layers, now)
+        made = self.store.export_snapshot(ask, position, found.snapshots[position])
+        if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:
+            found.snapshots = {at: held for at, held in found.snapshots.items() if at > position}
+        return made
+
     def _restore(self, ask: Restore, now: float) -> int:
         own = self._sessions.get(ask.session, ask.layers)
-        start = min(ask.start, own.state.have) if own else 0
+        start = held = min(ask.start, own.state.have) if own else 0
+        if own and self._stage.checkpoints:
+            start = cast(RecurrentStage, self._stage).reach(own.state, start)
         source = self._sessions.get(ask.source, ask.layers) if ask.running else None
         copy = self.store.get(ask.source)
 
         def reach(end: int) -> int:
+            if source and self._stage.checkpoints:
+                return cast(RecurrentStage, self._stage).reach(source.state, end)
             return min(end, source.state.have) if source else copy.reach(ask.layers, start, end) if copy else 0
 
         end = reach(ask.end)
         if not self._stage.splits_blocks:  # the rest of a block would round differently
             end = reach(ask.schedule.floor(end, self._stage.block_rows))
-        if end <= start:
+        if end <= held:
             return 0
         if ask.foreign:
             self._sessions.never_cache(ask.session, ask.layers)

@@ -25,7 +25,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
@@ -108,10 +108,14 @@ class WorkerSession(Generic[StateT]):
     last_used: float
     last: LastRow | None = None
     latest: tuple[int, LastRow] | None = None  # of a state that cannot be truncated: its last position
+    snapshots: dict[int, list[bytes]] = field(
+        default_factory=dict
+    )  # recurrent states that are being exported, by position
 
     @property
     def nbytes(self) -> int:
-        return self.state.nbytes + (self.last.nbytes if self.last else 0)
+        exported = sum(len(snapshot) for layers in self.snapshots.values() for snapshot in layers)
+        return self.state.nbytes + (self.last.nbytes if self.last else 0) + exported
 
 
 class Sessions(Generic[StateT]):

@@ -1,0 +1,54 @@
+"""Replication of recurrent state: when a snapshot is due, and how it leaves its engine.
+
+A takeover replays the tokens since the last snapshot that arrived whole. A snapshot is as large as thousands of tokens' keys and
+values, so it is sent as rarely as the bound on that replay allows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.chain.hop import HopSession
+from meshd.inference.engine import Engine, ExportSnapshot
+from meshd.vocabulary import MB, LayerRange
+
+SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # or one layer's state, if that is larger
+REPLAY_ROWS: Final = 104  # the aim is 128: the sender looks only every 16 steps, and transfers vary
+_READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the compute at stake decides too
+
+
+@dataclass(slots=True)
+class SnapshotSpacing:
+    """What one hop's last snapshot took. ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since."""
+
+    size_bytes: int = 0
+    passed_rows: int = 0
+    owed_ms: float = 0.0
+
+    def due(self, behind_rows: int, *, reading: bool) -> bool:
+        """Whether to send the next one, so that it arrives before the last is `REPLAY_ROWS` old. A link that is too slow for that
+        rests for as long as it has carried one."""
+        if reading and self.owed_ms < _READING_MS_PER_MB * self.size_bytes / MB:
+            return False
+        return behind_rows >= max(REPLAY_ROWS - self.passed_rows, 2 * self.passed_rows)
+
+
+async def export_snapshot(
+    engine: Engine,
+    hop: HopSession,
+    part: LayerRange,
+    put: Callable[[bytes], Awaitable[object]],
+    *,
+    position: int = 0,
+    most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
+) -> int:
+    """Hand each piece of the snapshot at ``position``, or of a new one, to ``put``. Returns the position. Raises NeedRows."""
+    layer = part.start
+    while layer < part.end:
+        made = await engine.export(ExportSnapshot(hop.session, hop.layers, part, position, layer, most_bytes()))
+        position, layer = made.end, made.next_layer
+        if made.piece:
+            await put(made.piece)
+    return position

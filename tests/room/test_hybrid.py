@@ -1,0 +1,32 @@
+"""A room serves a model with recurrent layers: a second turn and a takeover both begin near the end of the text."""
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.cli.local_room import LocalRoom
+from tests.models.tiny_gguf import tiny_gguf, whole_logits
+from tests.room.test_gguf import pulled
+from tests.rooms import PATIENCE_S, streamed
+
+pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
+
+
+def test_neither_a_second_turn_nor_a_kill_computes_the_history_again(tmp_path):
+    """The whole model runs on one node, and each half has a standby."""
+    source = tiny_gguf(tmp_path / "tiny.gguf", "qwen35", layers=8)
+    ids = np.random.default_rng(1).integers(3, 250, 600).tolist()
+    with LocalRoom("tiny", store=pulled(source), common=["--threads", "1", "--capacity-mb", "200"]) as room:
+        for name, layers in (("n1", "0..3"), ("n2", "3..8"), ("n3", "0..8")):
+            room.add(name, "--layers", layers)
+        room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
+        with room.client("n1") as client:
+            client.post("/chain", {"tokens": ids[:590], "max_tokens": 4, "route": ["n3"]})
+            how = {"prompt": None, "tokens": ids, "max_tokens": 900, "route": ["n3"]}
+            seen = streamed(client, **how, strike=lambda _names: room.kill("n3"), after=200)
+    logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
+    assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
+    assert seen.final["usage"]["prompt_tokens_details"]["cached_tokens"] == 576
+    assert seen.final["recoveries"]
+    assert all(lost["exact"] and lost["replayed_tokens"] < len(ids) for lost in seen.final["recoveries"])
