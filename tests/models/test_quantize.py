@@ -184,6 +184,11 @@ def test_the_pre_tokenizer_is_recognised(tmp_path, pre):
     assert keys["tokenizer.ggml.token_type"][1][-3:] == [1, 5, 5]  # rows without a token are unused
 
 
+def test_a_special_token_that_is_not_named_has_no_id(tmp_path):
+    keys = vocabulary_keys(write_tokenizer(tmp_path, tokens=[*TOKENS, "None"], token_type=None), {}, len(TOKENS) + 1)
+    assert [key for key in keys if key.endswith("_id")] == ["tokenizer.ggml.eos_token_id"]
+
+
 @pytest.mark.parametrize("prefix", [True, False])
 def test_a_sentencepiece_vocabulary_keeps_the_order_of_its_merges(tmp_path, prefix):
     tokens = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *"\u2581abc", "ab", "bc"]

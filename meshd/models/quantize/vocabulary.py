@@ -119,7 +119,8 @@ def _special_tokens(folder: Path, config: Mapping[str, Any], settings: Json, own
 
     def named(key: str) -> int | None:
         token = settings.get(f"{key}_token")
-        return ids.get(str(token.get("content") if isinstance(token, dict) else token))
+        text = token.get("content") if isinstance(token, dict) else token
+        return ids.get(text) if isinstance(text, str) else None
 
     bos = ends.bos if named("bos") is None else named("bos")
     stops = sorted(ends.eos, key=lambda token: (token != named("eos"), token))
