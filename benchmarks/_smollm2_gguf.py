@@ -12,6 +12,7 @@ from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.store import ModelStore, StoredModel
 
 CHECKPOINT = "smollm2-135m"
+IN_16_BITS = f"{CHECKPOINT}@bf16"
 
 
 def smollm2_gguf(kind: str) -> StoredModel:
@@ -21,14 +22,14 @@ def smollm2_gguf(kind: str) -> StoredModel:
 
 def smollm2_file(kind: str) -> Path:
     """The GGUF file in that quantisation."""
-    folder = Path(tempfile.gettempdir()) / f"meshd-gguf-{ensure(CHECKPOINT)[0].digest[:8]}"
+    folder = Path(tempfile.gettempdir()) / f"meshd-gguf-{ensure(IN_16_BITS)[0].digest[:8]}"
     folder.mkdir(exist_ok=True)
     return quantised(_checkpoint(folder / CHECKPOINT), folder, kind)
 
 
 def _checkpoint(folder: Path) -> Path:
     """The stored checkpoint without what the store has put beside it."""
-    _, root = ensure(CHECKPOINT)
+    _, root = ensure(IN_16_BITS)
     if root is None:
         raise RuntimeError(f"{CHECKPOINT} is in no store")
     folder.mkdir(exist_ok=True)
