@@ -22,5 +22,6 @@ PINNED = {
 
 @pytest.mark.parametrize("required", REQUIRED, ids=str)
 def test_a_new_major_version_is_tried_before_users_get_it(required: Requirement) -> None:
-    assert {bound.operator for bound in required.specifier} == {">=", "<"}
+    exact = required.name == "llama-cpp-python"  # meshd relies on its insides
+    assert {bound.operator for bound in required.specifier} == ({"=="} if exact else {">=", "<"})
     assert PINNED[canonicalize_name(required.name)] in required.specifier

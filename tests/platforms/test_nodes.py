@@ -13,7 +13,7 @@ from meshd.install.services import keepalive
 from tests import rooms
 from tests.test_imports import modules
 
-FOR_ONE_FAMILY = ("meshd.system.", "meshd.fleet.device.watchdog")
+FOR_ONE_FAMILY = ("meshd.system.", "meshd.fleet.device.watchdog", "meshd.install.services.watchdog")
 
 
 @pytest.fixture
