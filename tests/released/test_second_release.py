@@ -14,7 +14,20 @@ from meshd.inference.hash_engine import reference
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import SECOND_RELEASE, code_from, export
 from tests.released.test_upgrade import surface
-from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, meshd, noise, streamed, tried, until
+from tests.rooms import (
+    FLAGS,
+    MODEL,
+    PATIENCE_S,
+    PROMPT,
+    chat_ids,
+    ended,
+    expected,
+    meshd,
+    noise,
+    streamed,
+    tried,
+    until,
+)
 
 pytestmark = pytest.mark.daemon
 
@@ -50,6 +63,12 @@ def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(r
         with room.client(*entries) as client:
             while not upgraded.is_set():
                 assert streamed(client, model="hash:30").tokens == expected(PROMPT, 64)
+                talk = [("user", PROMPT)]
+                for _ in range(3):
+                    messages = [{"role": role, "content": content} for role, content in talk]
+                    seen = streamed(client, model="hash:30", prompt=None, messages=messages, max_tokens=8)
+                    assert seen.tokens == expected(chat_ids(*talk), 8)
+                    talk += [("assistant", seen.text), ("user", "Why?")]
 
     with LocalRoom(MODEL, common=[*FLAGS, "--mesh-key", str(released / "key")]) as room:
         with code_from(released):

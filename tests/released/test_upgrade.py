@@ -68,7 +68,8 @@ def keys_of(document, at=""):
 def surface(room, name):
     """Every JSON field and metric name of a node."""
     with room.client(name) as client:
-        documents = {"/chain": streamed(client, max_tokens=9).final} | {path: client.get(path) for path in DOCUMENTS}
+        answer = streamed(client, max_tokens=9, drafts=False).final  # whether it would draft depends on timing
+        documents = {"/chain": answer} | {path: client.get(path) for path in DOCUMENTS}
     passing = re.compile(r"\.(events|findings|counters)\.")  # their fields depend on what has happened
     metrics = re.findall(r"^# TYPE (.*)", httpx.get(f"{room.nodes[name].url}/metrics").text, re.MULTILINE)
     return {key for key in keys_of(documents) if not passing.search(key)} | set(metrics)

@@ -19,6 +19,7 @@ from meshd.daemon import Daemon
 from meshd.errors import MeshdError
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
+from tests.rooms import chat_ids
 from tests.sim.whole.node import Device
 
 HONEST: Final = {"stage_unavailable", "not_ready", "busy", "deadline_exceeded", "model_changed"}
@@ -39,17 +40,24 @@ class Wish:
     temperature: float = 0.0
     stateless: bool = False
     more: Mapping[str, Any] = field(default_factory=dict)  # further fields of the request
+    turn: int = 0  # of a chat that begins with ``prompt``; 0: no chat
     got: list[int] = field(default_factory=list)
     final: Mapping[str, Any] | None = None
     want: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
         sampling = Sampling(temperature=self.temperature, seed=self.number)
-        self.want = reference(tuple(self.prompt.encode()), self.max_tokens, self.layers, sampling=sampling)
+        self.messages = [("user", self.prompt)]
+        for _ in range(1, self.turn):
+            said = reference(tuple(chat_ids(*self.messages).encode()), self.max_tokens, self.layers)
+            self.messages += [("assistant", bytes(said).decode()), ("user", "Why?")]
+        text = chat_ids(*self.messages) if self.turn else self.prompt
+        self.want = reference(tuple(text.encode()), self.max_tokens, self.layers, sampling=sampling)
 
     def body(self) -> dict[str, Any]:
+        messages = [{"role": role, "content": content} for role, content in self.messages]
         return {
-            "prompt": self.prompt,
+            **({"messages": messages} if self.turn else {"prompt": self.prompt}),
             "max_tokens": self.max_tokens,
             "stream": True,
             "seed": self.number,

@@ -314,7 +314,9 @@ async def ask(room: Room, wish: Wish, entry: Device) -> Attempt:
 
 
 def some_wish(number: int, rng: Random) -> Wish:
-    """Short and long prompts, some with a common beginning, some sampled, some stateless."""
+    """Short and long prompts, some with a common beginning, some sampled, some stateless. Every third is a turn of a chat."""
+    if number % 3 == 2:
+        return Wish(number, f"Hi {number // 12}", 12, LAYERS, deadline_s=10.0, turn=1 + number // 3 % 4)
     begin = rng.choice(["", "", "The lighthouse keeper said to the sea, that night and every other night: "])
     prompt = begin + "".join(rng.choice("abcdefgh ") for _ in range(rng.choice([1, 8, 20])))
     return Wish(
