@@ -4,7 +4,7 @@
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
 ``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, or GGUF files.
-``SERVER_PARTS`` (stream,turns,clients,long,start), ``SERVER_ROUNDS`` (3).
+``SERVER_PARTS`` (stream,turns,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
 """
 
 import itertools
@@ -29,7 +29,9 @@ from meshd.cli.local_room import LocalRoom
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
 PARTS = os.environ.get("SERVER_PARTS", "stream,turns,clients,long,start").split(",")
 ROUNDS = int(os.environ.get("SERVER_ROUNDS", "3"))
+TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 CLIENTS = 8
+QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
 TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
 _TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
 
@@ -76,6 +78,20 @@ class Bench:
                 ask(_story("a cat"), 16)
             yield {"meshd": ours, "server": theirs}
 
+    @contextmanager
+    def stages_and_server(self):
+        """As `both`, with two stages of one thread, and one thread for the server."""
+        layers = self.model.spec.num_layers
+        with LocalRoom(self.model.name, store=self.model.path.parent, common=["--threads", "1"]) as room:
+            url = room.add("n1", "--layers", f"0..{layers // 2}").url
+            room.add("n2", "--layers", f"{layers // 2}..{layers}")
+            room.wait(timeout_s=600)
+            with self.server("--threads", "1") as theirs:
+                lanes = {"meshd": partial(chat, url), "server": theirs}
+                for ask in lanes.values():
+                    ask(_story("a cat"), 16)
+                yield lanes
+
     def compare(self, what, lanes, measure, rounds=ROUNDS):
         """``measure`` takes a lane and the round's number. The reference is the best of the other lanes."""
         found = {name: [] for name in lanes}
@@ -95,16 +111,33 @@ class Bench:
             self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
 
     def turns(self):
-        def first_token_s(ask, number):
-            messages, waits = _story(TOPICS[number]), []
-            for question in ("Why?", "What happened then?", "Who else was there?", "Go on."):
+        """Turns 2 to 10 of a chat and of a tool loop, and the last prompt again with nothing cached. Stages have one thread."""
+
+        def talk(ask, number, what, goes_on):
+            messages, waits, again, history = _story(f"{TOPICS[number]} ({what})"), [], [], 0
+            for turn in range(TURNS):
                 answer = ask(messages, 48)
-                messages += [{"role": "assistant", "content": answer.text}, {"role": "user", "content": question}]
                 waits.append(answer.first_ms / 1e3)
+                again.append(max(0, history - _cached(answer)))
+                history = answer.usage["prompt_tokens"] + answer.usage["completion_tokens"]
+                messages += goes_on(answer.text, turn)
+            self.row(what=f"{what}, most tokens computed again", lane=ask.name, tokens=max(again))
             return statistics.median(waits[1:])
 
-        with self.both() as lanes:
-            self.compare("first token of a later turn, s", lanes, first_token_s)
+        def cold(ask, number):
+            messages = [{"role": "user", "content": f"{number} Tell me a story."}]
+            for turn in range(4):
+                messages += _asked_on(_notes(turn, 200)[0]["content"], turn)
+            return _reading(ask(messages, 1))
+
+        for layout, lanes_of in (("one node", self.both), ("two stages", self.stages_and_server)):
+            with lanes_of() as lanes:
+                for name, ask in lanes.items():
+                    ask.name = name
+                for kind, goes_on in (("chat", _asked_on), ("tool loop", _called)):
+                    what = f"{layout}, {kind}"
+                    self.compare(f"{what}, first token, s", lanes, partial(talk, what=what, goes_on=goes_on))
+                self.compare(f"{layout}, a cold history of long answers, tokens/s", lanes, cold)
 
     def clients(self):
         def together(ask, number):
@@ -145,9 +178,24 @@ def _speed(ask, number, temperature):
     return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
 
 
+def _cached(answer):
+    return (answer.usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+
+
 def _reading(answer):
-    cached = (answer.usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
-    return 1e3 * (answer.usage["prompt_tokens"] - cached) / answer.first_ms
+    return 1e3 * (answer.usage["prompt_tokens"] - _cached(answer)) / answer.first_ms
+
+
+def _asked_on(text, turn):
+    return [{"role": "assistant", "content": text}, {"role": "user", "content": QUESTIONS[turn % len(QUESTIONS)]}]
+
+
+def _called(text, turn):
+    """The answer as a call in text, and its result. SmolLM2's template has no form for calls."""
+    return [
+        {"role": "assistant", "content": text},
+        {"role": "tool", "tool_call_id": "c", "content": f'{{"page": {turn}}}'},
+    ]
 
 
 def _story(topic):
