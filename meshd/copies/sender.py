@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -28,7 +28,7 @@ from meshd.copies.settings import CopySettings
 from meshd.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
 from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
-from meshd.inference.engine import Engine, Export, Ran, Run
+from meshd.inference.engine import Engine, Export, Opening, Ran, Run
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, Hop, NodeId
@@ -42,6 +42,7 @@ _PIECE_S: Final = 0.25  # within those bounds, a piece takes this long on its li
 _SMALL_BYTES: Final = 384 << 10
 _BACKLOG_PIECES: Final = 6
 _BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
+_NEXT_TURN_S: Final = 0.05  # a program that asks again at once has done so by then
 _UNACKED: Final = 16  # fragments
 
 _log = logging.getLogger(__name__)
@@ -103,6 +104,7 @@ class CopySender:
         self._replicated: dict[HopSession, _Replicated] = {}
         self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
         self._nursery: trio.Nursery | None = None
+        hops.ended.subscribe(self._ended)
 
     @property
     def behind(self) -> int:
@@ -149,6 +151,10 @@ class CopySender:
             one.hurried = True
             one.due.set()
 
+    def _ended(self, hop: HopSession) -> None:
+        if hop.transcript.chat and (one := self._replicated.get(hop)):
+            one.due.set()
+
     def _runs(self, hop: HopSession) -> bool:
         return self._hops.hop(hop.session, hop.layers) is hop
 
@@ -159,6 +165,7 @@ class CopySender:
                     await one.due.wait()
                 await trio.sleep(_BEHIND_STEP_S)
                 if not self._runs(one.hop):
+                    await self._send_rest(one)
                     return
                 one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
                 self._place(one)
@@ -200,6 +207,40 @@ class CopySender:
             behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
             if behind > 0 and (one.hurried or one.spacing.due(behind, reading=one.reading)):
                 await self._send_snapshot(engine, one)
+
+    async def _send_rest(self, one: _Replicated) -> None:
+        """Complete the copies of a chat's ended turn from the prefix cache, unless its next turn has begun and does that."""
+        hop, known, end = one.hop, one.hop.transcript, one.hop.reusable
+        if not known.chat or known.foreign or not one.feeds or end < known.prompt_len:
+            return
+        await trio.sleep(_NEXT_TURN_S)
+        engine = self._served.engine
+        goes_on = self._hops.entry_of(hop.session) or any(known.shared(other.transcript) >= end for other in self._hops)
+        if engine is None or not engine.info.rewinds or goes_on:
+            return
+        # As the prompt of a next turn, whose last token is never taken from the cache.
+        ids, answers = known.ids[: 4 * end] + bytes(4), (*known.answers, (known.prompt_len, end))
+        try:
+            with suppress(MeshdError):
+                end = await engine.open(Opening(hop.session, hop.layers, known.tenant, ids, 0, answers))
+                for standby, feed in list(one.feeds.items())[::-1]:
+                    with self._failures(one, standby):
+                        await self._complete(engine, one, standby, feed, end)
+        finally:
+            if not self._hops.entry_of(hop.session):
+                engine.drop(hop.session)
+
+    async def _complete(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
+        while feed.have < end:
+            await self._advance(engine, one, standby, feed, end)
+        if feed.stream is not None and feed.told < end and self._follows_turns(standby):
+            last = Fragment(b"", one.hop.transcript.since(feed.told))
+            await self._send(self._paths[standby.node_id], feed.stream, last)
+            await _ack(feed.stream)
+
+    def _follows_turns(self, standby: Hop) -> bool:
+        member = self._roster.directory.get(standby.node_id)
+        return member is not None and member.advert.offer.follows_turns
 
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
         """Bring all standbys to the recurrent state of one position."""
@@ -278,8 +319,7 @@ class CopySender:
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
         """A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic."""
-        member = self._roster.directory.get(standby.node_id)
-        if not hop.transcript.answers or (member is not None and member.advert.offer.follows_turns):
+        if not hop.transcript.answers or self._follows_turns(standby):
             return hop.transcript
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 

@@ -102,13 +102,17 @@ async def test_a_chat_leaves_a_route_that_is_slower_than_reading_it_again():
         assert [hop.node_id for hop in (await said(room, turn(history)))[1].route] == [node_id(1)]
 
 
+@pytest.mark.parametrize("step_ms", [1.0, 40.0, 400.0])
 @virtual
-async def test_the_standby_has_the_answer_when_a_stage_dies_between_two_turns():
-    async with room_of(FRONT, BACK, BACK) as room:
+async def test_the_standby_has_the_answer_when_a_stage_dies_between_two_turns(step_ms):
+    async with room_of() as room:
+        for number, layers in enumerate((FRONT, BACK, BACK), 1):
+            await room.add(number, layers, step_ms=step_ms)
         history, _ = await said(room, turn((), pinned=pinned(1, 2)))
+        history, _ = await said(room, turn(history, pinned=pinned(1, 2)))
         room.kill(2)
         room.forget(2)
-        assert (await said(room, turn(history)))[1].cached_tokens >= len(history) - 8
+        assert (await said(room, turn(history)))[1].cached_tokens == len(history) - 1
 
 
 @pytest.mark.parametrize(("versions", "heir", "exact"), [((1, 1), 3, False), ((1, 2), 4, True)])
