@@ -1,5 +1,6 @@
 """A room serves a model with recurrent layers: a second turn and a takeover both begin near the end of the text."""
 
+import httpx
 import numpy as np
 import pytest
 
@@ -30,3 +31,27 @@ def test_neither_a_second_turn_nor_a_kill_computes_the_history_again(tmp_path):
     assert seen.final["usage"]["prompt_tokens_details"]["cached_tokens"] == 576
     assert seen.final["recoveries"]
     assert all(lost["exact"] and lost["replayed_tokens"] < len(ids) for lost in seen.final["recoveries"])
+
+
+@pytest.mark.soak
+def test_a_resume_and_a_drain_take_the_recurrent_state_along(tmp_path):
+    source = tiny_gguf(tmp_path / "tiny.gguf", "qwen35")
+    ids = np.random.default_rng(1).integers(3, 250, 300).tolist()
+    with LocalRoom("tiny", store=pulled(source), common=["--threads", "1", "--capacity-mb", "200"]) as room:
+        for name, layers in (("n1", "0..3"), ("n2", "3..6"), ("n3", "0..6")):
+            room.add(name, "--layers", layers)
+        room.add("entry", "--capacity-mb", "0")
+        room.wait(nodes=4, replicas=2, timeout_s=PATIENCE_S)
+
+        def drain(_names):
+            httpx.post(f"{room.nodes['n2'].url}/admin/drain").raise_for_status()
+
+        how = {"prompt": None, "tokens": ids, "max_tokens": 900, "route": ["n1", "n2"], "after": 150}
+        with room.client("entry", "n1") as client:
+            resumed = streamed(client, **how, strike=lambda _names: room.kill("entry"))
+        with room.client("n1") as client:
+            drained = streamed(client, **how, strike=drain)
+    logits = whole_logits(source, ids + resumed.tokens[:-1], prompt=len(ids))
+    assert resumed.tokens == drained.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
+    assert resumed.final["usage"]["prompt_tokens_details"]["cached_tokens"] == len(ids)
+    assert [lost["replayed_tokens"] < len(ids) for lost in drained.final["recoveries"]] == [True]
