@@ -43,9 +43,9 @@ class Quarantine(Newcomers):
         self._start("lane", 400)
         wrong, entry = self._start("wrong", 400, "--route-share", "--no-admit"), self._start("e1", 0, "--route-share")
         wrong.disk.wrong = True
-        await trio.sleep(1)
-        reports = entry.daemon.planner.hearsay._reports
-        assert wrong.node_id in reports
+        with trio.fail_after(1):
+            while not (entry.daemon and wrong.node_id in (reports := entry.daemon.planner.hearsay._reports)):
+                await trio.sleep(0.001)
         await trio.sleep(20)
         assert wrong.node_id not in reports
 
