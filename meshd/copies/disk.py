@@ -142,11 +142,9 @@ def remove(paths: Iterable[Path]) -> None:
 
 def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
     """The files that take a session from ``have`` positions furthest, in order, each with the position up to which it serves."""
-    shared: dict[int, int] = {}  # long ids are compared once for all their spans
-    for file in files:
-        if (key := id(file.span.transcript.ids)) not in shared:
-            shared[key] = file.span.transcript.shared(wanted)
-    reaches = [(file, min(file.span.end, shared[id(file.span.transcript.ids)])) for file in files]
+    reaches = [
+        (file, min(file.span.end, file.span.transcript.shared(wanted))) for file in files if file.span.end > have
+    ]
     chain: list[tuple[SpanFile, int]] = []
     while further := [(file, end) for file, end in reaches if file.span.start <= have < end]:
         chain.append(max(further, key=lambda pair: pair[1]))

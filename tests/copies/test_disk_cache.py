@@ -129,7 +129,8 @@ async def test_a_keys_conversations_are_its_own_and_end_with_it(tmp_path):
     await cached(tmp_path, request=guest, tenants=tenants)
     theirs = files(tmp_path)
     assert await cached(tmp_path, request=replace(REQUEST, tenant="other"), tenants=tenants) == 0
-    assert await cached(tmp_path, request=guest, tenants=tenants) >= KEPT
+    for tenant in tenants:  # both have the same ids on the disk
+        assert await cached(tmp_path, request=replace(REQUEST, tenant=tenant), tenants=tenants) >= KEPT
     async with started(tmp_path, tenants=tenants):
         tenants.remove("guest")
     assert files(tmp_path)
