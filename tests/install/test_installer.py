@@ -159,7 +159,7 @@ def installed_for_torch(monkeypatch, system, machine, own, pytorch):
     monkeypatch.setattr(engines, "pip_install", lambda _python, _what, arguments: calls.append(arguments))
     monkeypatch.delenv("MESHD_TORCH_INDEX", raising=False)
     engines._torch(pypi=False)
-    assert [name[:5] for name in calls[-1]] == ["torch", "trans"]
+    assert [name[:5] for name in calls[-1]] == ["torch", "trans", "safet"]
     if len(calls) == 1:
         return []
     _, wanted, *source = calls[0]

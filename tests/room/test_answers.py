@@ -61,7 +61,7 @@ def test_the_official_client(four_halves: LocalRoom) -> None:
 def test_a_member_without_the_model_passes_requests_on(four_halves: LocalRoom) -> None:
     node = four_halves.nodes["e0"]
     with LocalRoom("") as guest:  # another folder, no model: it learns of the room from one address
-        guest.add("g0", "--join", node.mesh)
+        guest.add("g0", "--join", node.mesh, "--capacity-mb", "0")  # else it may have taken the model by now
         with guest.client("g0") as client:
             until(lambda: tried(lambda: client.get("/mesh/hive")), "an answer")
             until(lambda: client.get("/mesh/hive")["nodes"] == 6, "the guest sees the room")

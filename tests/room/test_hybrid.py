@@ -9,7 +9,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.cli.local_room import LocalRoom
 from tests.models.tiny_gguf import tiny_gguf, whole_logits
 from tests.room.test_gguf import pulled
-from tests.rooms import PATIENCE_S, streamed
+from tests.rooms import PATIENCE_S, serving, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -22,10 +22,18 @@ def test_neither_a_second_turn_nor_a_kill_computes_the_history_again(tmp_path):
         for name, layers in (("n1", "0..3"), ("n2", "3..8"), ("n3", "0..8")):
             room.add(name, "--layers", layers)
         room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
+        for name in room.nodes:
+            serving(room, name, (0, 3, 2), (3, 8, 2))
+
+        def kill_once_copied(_names):
+            with room.client("n3") as whole:
+                until(lambda: 0 < whole.get("/status")["copies_behind"] < 300, "the standbys have a snapshot")
+            room.kill("n3")
+
         with room.client("n1") as client:
             client.post("/chain", {"tokens": ids[:590], "max_tokens": 4, "route": ["n3"]})
-            how = {"prompt": None, "tokens": ids, "max_tokens": 900, "route": ["n3"]}
-            seen = streamed(client, **how, strike=lambda _names: room.kill("n3"), after=200)
+            how = {"prompt": None, "tokens": ids, "max_tokens": 1400, "route": ["n3"]}
+            seen = streamed(client, **how, strike=kill_once_copied, hops=(0,), after=20)
     logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
     assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
     assert seen.final["usage"]["prompt_tokens_details"]["cached_tokens"] == 576
