@@ -15,12 +15,14 @@ Independent of routes, messages and clocks. Units: seconds, ids. Simulations plu
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final, Protocol
 
 MAX_DRAFTS: Final = 8  # per step; verifying 8 extra rows costs about a fifth of a pass (measured)
 MAX_MATCH: Final = 4  # longest suffix that is matched
 WORTHWHILE: Final = 1.08
 ROW_SHARE: Final = 0.03  # initial cost of an extra row, as a share of a pass's compute (measured: 0.024)
+_DEAREST: Final = 0.5  # at this share, text that surely repeats is still guessed
 NEWEST: Final = 0.2
 _FIRST_GUESS: Final = (0.0, 0.1, 0.3, 0.5, 0.6)  # initial acceptance rate by match length
 
@@ -37,16 +39,24 @@ class Drafts(Protocol):
         ...
 
 
+@dataclass(slots=True)
+class RowCost:
+    """What an extra row last cost, as a share of a pass. An entry's sessions start from it, so that only the first pays to find
+    out that rows are dear."""
+
+    share: float = ROW_SHARE
+
+
 class NgramDrafts:
     """Prompt lookup over one session's ids."""
 
-    def __init__(self) -> None:
+    def __init__(self, row_cost: RowCost | None = None) -> None:
         self._indexed = 0
         self._after: dict[tuple[int, ...], int] = {}  # n-gram -> position after its latest occurrence
         self._rates = list(_FIRST_GUESS)
         self._seen = [0] * len(_FIRST_GUESS)
         self._bet: tuple[int, int, tuple[int, ...]] = (0, 0, ())  # position, length of match, guesses
-        self._cost = _Cost()
+        self._cost = _Cost(row_cost or RowCost())
 
     def propose(self, ids: Sequence[int], most: int) -> tuple[int, ...]:
         self._settle(ids)
@@ -85,7 +95,8 @@ class NgramDrafts:
 class _Cost:
     """Cost model of a pass, in seconds: network, first row and each extra row."""
 
-    def __init__(self) -> None:
+    def __init__(self, row_cost: RowCost) -> None:
+        self._row_cost = row_cost
         self._wire_s = 0.0
         self._one_s: float | None = None
         self._row_s: float | None = None
@@ -96,13 +107,15 @@ class _Cost:
             self._one_s = _newer(self._one_s, compute_s)
         elif self._one_s is not None:
             self._row_s = _newer(self._row_s, max(0.0, compute_s - self._one_s) / guesses)
+            if self._one_s > 0.0:  # one late pass must not end all guessing
+                self._row_cost.share = min(self._row_s / self._one_s, _DEAREST)
 
     def best(self, rate: float, most: int) -> int:
         """Return the draft count, up to ``most``, that maximises tokens per second at the conditional acceptance ``rate``."""
         one_s = self._one_s
         if one_s is None:  # measure a plain pass first, as the baseline for extra rows
             return 0
-        row_s = ROW_SHARE * one_s if self._row_s is None else self._row_s
+        row_s = self._row_cost.share * one_s if self._row_s is None else self._row_s
         plain_s = self._wire_s + one_s
         best, chosen, tokens, power = WORTHWHILE, 0, 1.0, 1.0
         for k in range(1, most + 1):

@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.drafts import NgramDrafts
+from meshd.chain.drafts import NgramDrafts, RowCost
 from meshd.chain.entry import Entry, EntryParts, NewDrafts
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay, StateSource
@@ -30,8 +30,10 @@ MAX_REQUESTS: Final = 64
 MAX_RELAYED: Final = 256
 
 
-def _lookup(_request: GenerationRequest) -> NgramDrafts:
-    return NgramDrafts()
+def prompt_lookup() -> NewDrafts:
+    """Drafts from the text so far, for all sessions of one model."""
+    row_cost = RowCost()
+    return lambda _request: NgramDrafts(row_cost)
 
 
 class ChainService:
@@ -55,7 +57,7 @@ class ChainService:
         max_requests: int = MAX_REQUESTS,
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
-        drafts: NewDrafts | None = _lookup,
+        drafts: NewDrafts | None = None,
     ) -> None:
         self._self = self_id = roster.self_id
         self._relay = Relay(

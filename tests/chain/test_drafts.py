@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts import MAX_DRAFTS, NgramDrafts
+from meshd.chain.drafts import MAX_DRAFTS, NgramDrafts, RowCost
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
@@ -157,3 +157,16 @@ def test_a_death_among_windows_changes_nothing(victim: int) -> None:
             assert len(out.finished.recoveries) == 1
 
     run(main)
+
+
+def test_a_session_starts_from_what_rows_cost_the_one_before():
+    def first_guesses(row_cost):
+        drafts = NgramDrafts(row_cost)
+        drafts.learn(0, 0.03, 0.03)
+        guesses = drafts.propose([1, 2, 3, 4, 1, 2, 3], 8)
+        drafts.learn(len(guesses), 0.03 + 0.02 * len(guesses), 0.03 + 0.02 * len(guesses))
+        return guesses
+
+    shared = RowCost()
+    assert first_guesses(shared)
+    assert not first_guesses(shared)
