@@ -56,6 +56,7 @@ _STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
+_ADAPTING_SPINS: Final = 10  # threads may spin so much longer where they give way to other programs (`threads.py`)
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
 
@@ -361,12 +362,12 @@ async def _load(
 
 def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
     """Return the worker's environment. The math libraries read it at import, so it cannot be set later."""
-    threads = str(config.threads)
+    threads, adapting = str(config.threads), config.adapts and device.core_wait_s() > 0.0
     return {
         # Threads that spin while they wait take the processor from the daemon and from other workers (measured: 137 ms
         # at the 90th percentile instead of 20).
         "OMP_WAIT_POLICY": "PASSIVE",
-        "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", str(spins)),
+        "GOMP_SPINCOUNT": os.environ.get("GOMP_SPINCOUNT", str(spins * (_ADAPTING_SPINS if adapting else 1))),
         "OMP_NUM_THREADS": threads,
         "MKL_NUM_THREADS": threads,
         "TOKENIZERS_PARALLELISM": "false",
