@@ -1,6 +1,7 @@
 # How llama.cpp is compiled for meshd (docs/install.md): CMAKE_ARGS="-C $PWD/deploy/llama.cmake" pip install '.[gguf]'
 set(GGML_NATIVE ON CACHE BOOL "")  # also where SOURCE_DATE_EPOCH is set, which turns AVX off
-set(LLAVA_BUILD OFF CACHE BOOL "") # images
+set(LLAVA_BUILD ON CACHE BOOL "")  # libmtmd, which turns pictures into rows
+set(MTMD_VIDEO OFF CACHE BOOL "")  # it would start ffmpeg
 
 # llama.cpp's own chat templates, downloads and command line take half of the time, and meshd uses none of them. llama-cpp-python sets
 # this option in the cache; the plain variable hides that, and llama.cpp's project() reads it from this file.
