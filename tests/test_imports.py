@@ -34,7 +34,8 @@ PURE = [
         "invites.": "messages exchange link table",
         "room_list.": "messages table",
         "client.": "entries answer",
-        "inference.": "copy_store scheduler schedule engine worker.threads text.piece_table text.worker.conversation"
+        "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
+        " text.worker.conversation"
         " text.text text.detokenize text.tool_formats text.tool_parser text.grammar"
         " text.scanner text.tool_arguments worker.framing llama_engine.tensor_parallel.balance",
     }.items()

@@ -2,5 +2,5 @@
 
 A real model runs in a process of its own (`worker`), computed by `torch_engine` or `llama_engine`; `engines` is their table.
 `supervisor` replaces a process that dies. The rehearsal model (`hash_engine`) computes in the daemon and knows every right
-answer. `scheduler` does continuous batching. Nothing here knows other nodes.
+answer. Nothing here knows other nodes.
 """

@@ -17,8 +17,8 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
-from meshd.inference.prefix_cache import Prefix, prompt_prefix
 from meshd.inference.schedule import Answers, Schedule
+from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import (
     Amount,
     Count,

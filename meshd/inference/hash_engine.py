@@ -24,7 +24,6 @@ import trio
 from msgspec import structs
 
 from meshd.errors import BadTensor, Busy, EngineFailed, MeshdError, NeedRows, RangeNotHeld
-from meshd.inference.copy_store import CopyStore, StateRows
 from meshd.inference.engine import (
     BeginCopy,
     Choice,
@@ -44,9 +43,10 @@ from meshd.inference.engine import (
     StorePiece,
     Withdraw,
 )
-from meshd.inference.masks import Masks, byte_table
-from meshd.inference.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, cache_budget, usable_tokens
-from meshd.inference.scheduler import Rate
+from meshd.inference.worker.copy_store import CopyStore, StateRows
+from meshd.inference.worker.masks import Masks, byte_table
+from meshd.inference.worker.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, cache_budget, usable_tokens
+from meshd.inference.worker.scheduler import Rate
 from meshd.kv_budget import tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 

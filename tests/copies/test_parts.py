@@ -15,9 +15,9 @@ from meshd.copies.pacing import INTERVAL_S, Pacer
 from meshd.copies.placement import standbys
 from meshd.directory import Directory, Member
 from meshd.errors import BadTensor
-from meshd.inference.copy_store import CopyStore
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.hash_engine import HashFormat
+from meshd.inference.worker.copy_store import CopyStore
 from meshd.vocabulary import MB, Advert, LayerRange, Offer
 from tests.chain.room import node_id
 from tests.copies.faults import sealed

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from meshd.inference.masks import compile_grammar
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts, too_long
+from meshd.inference.worker.masks import compile_grammar
 
 EOS = 256
 VOCAB = 257

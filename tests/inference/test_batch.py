@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import Busy
-from meshd.inference.scheduler import Batcher, BatchLimits, Slice, chunk_rows
+from meshd.inference.worker.scheduler import Batcher, BatchLimits, Slice, chunk_rows
 
 LIMITS = BatchLimits(max_batch=4, short_rows=4, prefill_rows=32, block_rows=8, max_queue=1000)
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from meshd.inference.scheduler import BLOCK_ROWS, SHARE, SHARE_AFAR, STALL_MS, Batcher, BatchWindow, chunk_rows
+from meshd.inference.worker.scheduler import BLOCK_ROWS, SHARE, SHARE_AFAR, STALL_MS, Batcher, BatchWindow, chunk_rows
 
 STEP_S = 0.020
 

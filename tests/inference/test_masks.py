@@ -10,10 +10,10 @@ import pytest
 
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
-from meshd.inference.masks import Masks, byte_table, compile_grammar
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.text.worker.tokenizer import TextModel
+from meshd.inference.worker.masks import Masks, byte_table, compile_grammar
 from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.vocabulary import LayerRange
 from tests.fakes.chain import SESSION

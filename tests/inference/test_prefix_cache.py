@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from meshd.inference.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, prompt_prefix, usable_tokens
+from meshd.inference.worker.prefix_cache import BLOCK_TOKENS, Prefix, PrefixCache, prompt_prefix, usable_tokens
 
 FACTS = ("digest", "arith", "0..4", "tenant")
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.inference.scheduler import WINDOW_S, Rate
+from meshd.inference.worker.scheduler import WINDOW_S, Rate
 
 
 @given(st.lists(st.tuples(st.floats(0, 3), st.integers(0, 9)), max_size=30), st.floats(0, 9))

@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.chain.steps import pack_ids
-from meshd.inference.prefix_cache import Prefix, PrefixCache
 from meshd.inference.schedule import Schedule, same_ids
-from meshd.inference.scheduler import Batcher, BatchLimits
+from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
+from meshd.inference.worker.scheduler import Batcher, BatchLimits
 
 BLOCK = 4
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import Prefix, PrefixCache, prompt_prefix
+from meshd.inference.worker.prefix_cache import Prefix, PrefixCache, prompt_prefix
 from meshd.inference.worker.sessions import GROW_TOKENS, IDLE_S, SILENT_S, LastRow, Sessions, WorkerSession
 from meshd.vocabulary import LayerRange, SessionId
 

@@ -13,7 +13,6 @@ import jsonschema
 import pytest
 
 from meshd.inference.engine import Constraint
-from meshd.inference.masks import Masks, byte_table, compile_grammar
 from meshd.inference.text import tool_formats
 from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
@@ -33,6 +32,7 @@ from meshd.inference.text.tool_formats import (
 )
 from meshd.inference.text.tool_parser import MessageDelta, MessageParser, joined
 from meshd.inference.text.worker.tokenizer import TextModel
+from meshd.inference.worker.masks import Masks, byte_table, compile_grammar
 from tests.fakes.chain import SESSION
 from tests.inference.tokenizers_on_disk import byte_level
 from tests.schemas import random_schema

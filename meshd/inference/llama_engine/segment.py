@@ -16,7 +16,6 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed, MeshdError
-from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
 from meshd.inference.llama_engine.graph import LOGITS, Pass
 from meshd.inference.llama_engine.library import Context, Model, widen
@@ -24,6 +23,7 @@ from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.inference.worker.copy_store import StateRows
 from meshd.models.gguf.architectures import (
     Metadata,
     architecture_of,

@@ -28,7 +28,6 @@ import numpy as np
 
 from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
-from meshd.inference.copy_store import StateRows
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.checkpoints import Sequences, StateCheckpoint, checkpoint_for
 from meshd.inference.llama_engine.devices import unused_features
@@ -40,6 +39,7 @@ from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.copies import all_finite
+from meshd.inference.worker.copy_store import StateRows
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
 from meshd.kv_budget import SPARE_CELLS, pool_cells

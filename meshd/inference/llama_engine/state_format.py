@@ -1,4 +1,4 @@
-"""Translates between llama.cpp's serialised sequence state and the planes and snapshots of a copy (`inference.copy_store`).
+"""Translates between llama.cpp's serialised sequence state and the planes and snapshots of a copy (`worker.copy_store`).
 
 The library trusts what it reads: one wrong byte can make it answer wrongly or hang. So it never gets a peer's bytes as they came.
 Every count, type and position is taken from a sample that this process serialised itself, and only values are filled in.
@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.copy_store import Bytes
+from meshd.inference.worker.copy_store import Bytes
 from meshd.inference.worker.stage import Array
 
 SAMPLE_POSITION: Final = 2  # differs from every other number in a cell's record

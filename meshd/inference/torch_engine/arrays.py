@@ -15,12 +15,12 @@ import torch
 
 from meshd import device
 from meshd.dtypes import WIRE_BYTES, wire_dtype
-from meshd.inference.copy_store import StateRows
-from meshd.inference.scheduler import BLOCK_ROWS
 from meshd.inference.torch_engine.devices import guarded
 from meshd.inference.torch_engine.kv import SessionState
 from meshd.inference.torch_engine.stage import TorchStage
 from meshd.inference.worker.copies import all_finite
+from meshd.inference.worker.copy_store import StateRows
+from meshd.inference.worker.scheduler import BLOCK_ROWS
 from meshd.inference.worker.stage import ARRAY_DTYPES, Array, Item
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 

@@ -8,8 +8,8 @@ from typing import Any, Final, Protocol, cast
 import numpy as np
 
 from meshd.errors import NeedRows
-from meshd.inference.copy_store import Bytes, CopyStore, StateFormat, StateRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
+from meshd.inference.worker.copy_store import Bytes, CopyStore, StateFormat, StateRows
 from meshd.inference.worker.messages import EndCopy, Positions
 from meshd.inference.worker.sessions import Sessions, State
 from meshd.inference.worker.stage import Stage

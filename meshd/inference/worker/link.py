@@ -20,8 +20,8 @@ from msgspec import Struct, structs
 
 from meshd.errors import BadFrame
 from meshd.inference.engine import EngineHealth
-from meshd.inference.scheduler import Rate
 from meshd.inference.worker import framing
+from meshd.inference.worker.scheduler import Rate
 from meshd.links.codec import pack
 from meshd.links.fault import to_err
 from meshd.links.frame import clip

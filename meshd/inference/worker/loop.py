@@ -1,6 +1,6 @@
 """The main loop of an engine worker: receive calls, schedule a tick, compute it, reply.
 
-Owns the runs in progress, and joins `inference/scheduler.py` (order), `sessions.py` (memory) and the stage (arithmetic). All
+Owns the runs in progress, and joins `scheduler.py` (order), `sessions.py` (memory) and the stage (arithmetic). All
 worker engines share it, so rows are numpy arrays (`stage.py`).
 
 A lone session over the whole model runs one step ahead: the sampled token is computed during its round trip to the entry. This
@@ -46,12 +46,12 @@ from meshd.inference.engine import (
     Run,
     most_rows,
 )
-from meshd.inference.masks import Masks, MaskVocabulary
-from meshd.inference.prefix_cache import PrefixCache, cache_budget, usable_tokens
-from meshd.inference.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.masks import Masks, MaskVocabulary
+from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
 from meshd.inference.worker.sampling import draw, draw_guided
+from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.stage import Array, Item, PairingStage, Stage, ids_untrusted, residual_untrusted, row_bytes
 from meshd.inference.worker.suppression import suppressed_ids, without

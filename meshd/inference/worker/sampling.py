@@ -26,7 +26,7 @@ from msgspec import structs
 
 from meshd.errors import BadTensor, EngineFailed, GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
-from meshd.inference.masks import Masks
+from meshd.inference.worker.masks import Masks
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 

@@ -29,7 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.prefix_cache import Prefix, PrefixCache
+from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
 

@@ -10,8 +10,8 @@ pytest.importorskip("llama_cpp")
 
 from meshd.inference.llama_engine.checkpoints import MOST_CHECKPOINTS, Sequences, checkpoint_for
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.prefix_cache import Prefix, PrefixCache
 from meshd.inference.schedule import Schedule
+from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
 from meshd.inference.worker.sessions import Sessions
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import MB, LayerRange

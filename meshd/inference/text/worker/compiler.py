@@ -7,9 +7,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from meshd.inference.masks import byte_table, compile_grammar
 from meshd.inference.text import messages
 from meshd.inference.text.worker.serve import Answerer, serve
+from meshd.inference.worker.masks import byte_table, compile_grammar
 
 _MEMORY_BYTES: Final = 256 << 20
 _STACK_BYTES: Final = (
