@@ -14,6 +14,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from meshd.inference.engine import Choice, Constraint, Sampling
+from meshd.inference.pictures import PromptPictures
 from meshd.inference.schedule import Answers
 from meshd.signals import Signal
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
@@ -43,6 +44,7 @@ class GenerationRequest:
     score_prompt: bool = False  # see `Tokens.prompt`
     rank: int = 0  # set by the entry (`places.py`)
     answers: Answers | None = None  # `TurnMarks.answers`; None: no chat, so its answer is not cached
+    pictures: PromptPictures = field(default_factory=PromptPictures)
 
     @property
     def guided(self) -> bool:

@@ -4,8 +4,8 @@ The worker client (`inference/worker/client.py`), the hash engine and test fakes
 session, its KV cache and the boundary log (the rows this stage sent downstream), is one object behind this interface: truncated
 and evicted together, under one budget.
 
-Rows are bytes: for ``layers.start == 0`` int32 little-endian token ids, else the residual in the model's dtype, row-major ``[n,
-hidden_size]``.
+Rows are bytes: for ``layers.start == 0`` int32 little-endian token ids, and behind them the rows of any pictures; else the
+residual in the model's dtype, row-major ``[n, hidden_size]``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import (
@@ -93,6 +94,7 @@ class Run(Packed, frozen=True):
     ``sampling`` is given when the range ends the model: then choices come back instead of rows. The token drawn from row p is
     the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`
     or with a ``constraint``. ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of drawn.
+    ``spans`` belong to the prompt's pictures (`pictures.py`).
     """
 
     KIND = "run"
@@ -110,6 +112,7 @@ class Run(Packed, frozen=True):
     constraint: Constraint | None = None
     targets: tuple[TokenId, ...] = ()
     answers: Answers = ()
+    spans: Spans = ()
 
     def __post_init__(self) -> None:
         if self.emit > self.n:

@@ -13,14 +13,23 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import COMPUTE, Array, CpuBackend, GgmlTensor, Graph, function, operator
+from meshd.inference.llama_engine.ggml import (
+    COMPUTE,
+    Array,
+    CpuBackend,
+    GgmlTensor,
+    Graph,
+    function,
+    operator,
+    tensors_are_known,
+)
 from meshd.inference.llama_engine.kv_layout import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.matmul import MatmulPlan, in_groups
 
@@ -35,13 +44,19 @@ _NO_WORK: Final = ("NONE", "VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")
 @dataclass(frozen=True, slots=True)
 class Pass:
     """What one pass computes. Rows replace the result of the node ``entry``, and the result of the node ``leave`` comes back.
-    ``earlier`` and ``later``: the nodes before and after these must be computed too."""
+    ``earlier`` and ``later``: the nodes before and after these must be computed too. ``joined``: the rows all see each other.
+
+    ``rotary`` replaces the positions by which M-RoPE rotates the rows (int32, ``[4, n]``). The library would also file a picture
+    under these, all at one position. Here every row keeps a position of its own, so states are cut and copied as for text.
+    """
 
     entry: str
     leave: str
     earlier: bool
     later: bool
     matmul: MatmulPlan | None = None
+    rotary: bytes = field(default=b"", compare=False)
+    joined: bool = False
 
 
 class Evaluator(Protocol):
@@ -89,6 +104,8 @@ class GraphRunner:
             return None
         if self._program is None or self._program.what != what:
             self._program = _Program(what, self._needed(what), self._backend)
+        if what.rotary:
+            _rotate(next((node for node in self._nodes.values() if node.op == operator("ROPE")), None), what.rotary)
         return self._program.run(rows)
 
     def _record(self, process: Callable[[], bool]) -> bool:
@@ -107,6 +124,14 @@ class GraphRunner:
         needed = [node for _, node in nodes[first:last]]
         earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
         return [node if self._cache is None else self._cache.rewrite(node) for node in (*earlier, *needed)]
+
+
+def _rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
+    """Overwrite the positions of a rotation, which all rotations share. A part with only recurrent layers has none."""
+    if rope is not None:
+        if 4 * rope.source(1).ne[0] != len(rotary):
+            raise EngineFailed("this model does not rotate rows by their place in a picture, as its projector expects")
+        function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(rope.src[1], rotary, 0, len(rotary))
 
 
 def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor]) -> list[GgmlTensor]:
@@ -165,14 +190,14 @@ class _Program:
 
 
 class GraphTap:
-    """`Evaluator` on any device. It uses only functions of the library, and knows nothing of its structures."""
+    """`Evaluator` on any device. Except for `Pass.rotary` it uses only functions of the library, and none of its structures."""
 
     def __init__(self) -> None:
         self._name = function("get_name", ctypes.c_char_p, _ADDRESS)
         self._count, self._size = function("nrows", ctypes.c_int64, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
         self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
-        self._entry = self._leave = b""
+        self._entry = self._leave = self._rotary = b""
         self._later = False
         self._given: Array | None = None
         self._result: Array | None = None
@@ -180,6 +205,8 @@ class GraphTap:
     def see(self, node: int, ask: bool, _data: int) -> bool:
         name = self._name(node)
         if ask:
+            if self._rotary and (tensor := GgmlTensor.from_address(node)).op == operator("ROPE"):
+                _rotate(tensor, self._rotary)
             return name in (self._entry, self._leave)
         if name == self._entry and self._given is not None and self._size(node) == self._given.nbytes:
             self._set(node, self._given.ctypes.data, 0, self._given.nbytes)
@@ -193,6 +220,9 @@ class GraphTap:
 
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
         self._entry, self._leave, self._later = what.entry.encode(), what.leave.encode(), what.later
+        if what.rotary and not tensors_are_known():
+            raise EngineFailed("this build of llama.cpp cannot take this model's pictures; `meshd install` brings one")
+        self._rotary = what.rotary
         self._given, self._result = np.ascontiguousarray(rows), None
         if process() and self._result is None:
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {what.entry} to {what.leave}")

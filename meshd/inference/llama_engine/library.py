@@ -194,7 +194,8 @@ class Context:
         kv_type: int,
         backend: CpuBackend | None,
     ) -> None:
-        self.cells = cells
+        self.cells, self.rows = cells, rows
+        self._joined = False
         runner = GraphRunner(backend) if backend else None
         self._evaluator: Evaluator = runner or GraphTap()
         options = lib.llama_context_default_params()
@@ -222,6 +223,9 @@ class Context:
     ) -> Array | None:
         """Run one pass of float32 ``rows``. The last layer computes only the rows that are ``wanted``. If the pool is full,
         returns None and changes nothing."""
+        if what.joined != self._joined:
+            self._joined = what.joined
+            lib.llama_set_causal_attn(self._handle, not what.joined)
         return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted))
 
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool]) -> bool:

@@ -128,6 +128,10 @@ class Pool:
         else:
             self._compact()
 
+    def renew(self, rows: int) -> None:
+        """Move into a new context, which has room for ``rows`` more. Raises Busy."""
+        self._resize(max(self.cells, self._size_for(len(self._live()) + rows)))
+
     def shrink(self) -> None:
         """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
         most = self.most_cells

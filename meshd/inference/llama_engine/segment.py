@@ -78,6 +78,7 @@ class Segment:
         self._model = Model(
             piece, repacked=settings.repacked, gpu=settings.gpu, threads=settings.threads, progress=progress
         )
+        self._most_rows = PASS_ROWS
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         metadata = settings.metadata
         shape = PoolShape(
@@ -114,9 +115,16 @@ class Segment:
         *,
         head_only: bool = False,
         matmul: MatmulPlan | None = None,
+        rotary: bytes = b"",
+        joined: bool = False,
     ) -> Array:
         """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
-        ``head_only``: the rows are already the last layer's output."""
+        ``head_only``: the rows are already the last layer's output. See `Pass` for the others."""
+        if len(rows) > self._context.rows:  # a joined picture
+            self._most_rows = max(self._most_rows, len(rows) + -len(rows) % PASS_ROWS)
+            self.pool.renew(self._most_rows)
+            if len(rows) > self._context.rows:
+                raise Busy(f"full: no room for a picture of {len(rows)} rows")
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
         leave = self._result_of(end) if wanted is None else LOGITS
@@ -125,7 +133,7 @@ class Segment:
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
         recurrent = bool(self._rules.recurrent)
         earlier = recurrent or entry == self._rules.embedding  # before the first layer there is nothing to save
-        what = Pass(entry, leave, earlier, recurrent and end < self.layers.end, matmul)
+        what = Pass(entry, leave, earlier, recurrent and end < self.layers.end, matmul, rotary, joined)
         try:
             out = self._context.run(what, rows, sequences, positions, flags)
             if out is None:
@@ -222,7 +230,7 @@ class Segment:
             self._model,
             cells=cells,
             sessions=self._settings.sequences,
-            rows=PASS_ROWS,
+            rows=min(self._most_rows, cells),
             threads=self._settings.threads,
             backend=self._settings.backend,
             kv_type=self._settings.kv_type,

@@ -38,6 +38,7 @@ from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.passed_checks import PassedChecks
+from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import StateRows
 from meshd.inference.worker.messages import no_copies
@@ -288,7 +289,8 @@ class LlamaStage:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
                 self._reserve(layers, item.whole_prompt_len, item.start)
-        logits = logits and layers.end == self.num_layers
+        # Without logits the library would hand out those of every row, and a picture's one pass has hundreds.
+        logits = (logits or all(item.spans and not item.emit for item in items)) and layers.end == self.num_layers
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
         try:
             for together in self._passes(items):
@@ -311,7 +313,7 @@ class LlamaStage:
         for item in items:
             prompt, answer = (None, item) if self._precise else item.split()  # a recording repeats no row
             while prompt is not None:
-                block, prompt = prompt.cut(PASS_ROWS - prompt.start % PASS_ROWS)
+                block, prompt = prompt.cut(pass_end(item.spans, prompt.start, PASS_ROWS) - prompt.start)
                 if block is not None:
                     yield [block]
             if answer is not None and answer.n:
@@ -384,12 +386,15 @@ class LlamaStage:
             return np.empty((0, self.hidden_size if wanted is None else self.vocab_size), np.float32)
         sequences = [sequence for item in items for sequence in [self._sequence(item.state)] * item.n]
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
+        rotary, joined = _rotary(items), joined_at(items[0].spans, items[0].start) is not None
         with self._products.lock:
             answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
             matmul = self._products.plan(len(rows)) if answers else None
             for segment in self._segments_of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
-                rows = segment.run(layers, rows, sequences, positions, here, matmul=matmul, **how)
+                rows = segment.run(
+                    layers, rows, sequences, positions, here, matmul=matmul, rotary=rotary, joined=joined, **how
+                )
         return rows
 
     # --- worker.copies.CopyingStage -----------------------------------------------------------------------------------
@@ -574,6 +579,14 @@ class LlamaStage:
             answer(self.state(self.layers), self._answer_rows)[:2], alone
         ):
             self._answer_rows = next(fewer for fewer in _ANSWER_ROWS if fewer < self._answer_rows)
+
+
+def _rotary(items: Sequence[Item]) -> bytes:
+    """`Pass.rotary`."""
+    if not any(span.columns for item in items for span in item.spans):
+        return b""
+    places = [(*place, 0) for item in items for place in rotary_positions(item.spans, item.start, item.n)]
+    return bytes(np.array(places, np.int32).T.tobytes())
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:

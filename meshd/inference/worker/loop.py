@@ -46,9 +46,11 @@ from meshd.inference.engine import (
     Run,
     most_rows,
 )
+from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.masks import Masks, MaskVocabulary
+from meshd.inference.worker.picture_rows import embedded_untrusted
 from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
 from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
@@ -253,6 +255,8 @@ class Loop:
             raise ContextLengthExceeded(f"position {run.start + run.n} is past the model's context of {self._context}")
         if run.sampling is not None and run.layers.end != self._ends:
             raise BadTensor(f"tokens are drawn at the model's end, not after {run.layers}")
+        if (whole_from := cut_before(run.spans, run.start)) < run.start:
+            raise NeedRows(whole_from)
         rows = self._rows(run.layers, run.rows, run.n)
         running = _Running(run, rows, call.arrived)
         known = self._take_ahead(running)
@@ -269,6 +273,7 @@ class Loop:
             emit=run.emit,
             size_bytes=len(run.rows),
             turn_ends=[end for _, end in run.answers],
+            spans=run.spans,
         )
         self._runs[call.number] = running
         if run.n <= self._batcher.limits.short_rows:
@@ -292,6 +297,8 @@ class Loop:
 
     def _rows(self, layers: LayerRange, body: bytes, n: int) -> Array:
         if layers.start == 0:
+            if len(body) > 4 * n:
+                return embedded_untrusted(body, n, self._stage)
             return ids_untrusted(body, n, self._stage.vocab_size)
         return residual_untrusted(body, n, self._stage.hidden_size, self._dtype)
 
@@ -384,7 +391,8 @@ class Loop:
         session = self._sessions.get(run.session, run.layers)
         if run.layers.start or session is None or not run.prompt_len <= position < session.tokens - 1:
             return 0
-        item = Item(session.state, position, 1, 1, run.prompt_len, np.array([drawn.choices[0].token], np.int64))
+        token = np.array([drawn.choices[0].token], np.int64)
+        item = Item(session.state, position, 1, 1, run.prompt_len, token, spans=run.spans)
         began = self._clock()
         try:
             (logits,) = self._stage.step(run.layers, [item], logits=True)
@@ -477,9 +485,8 @@ class Loop:
             now=self._clock(),
         )
         rows = running.rows[piece.first : piece.first + piece.n]
-        return Item(
-            session.state, start, piece.n, piece.emit, run.schedule.turn_prompt_len(start), rows, run.prompt_len
-        )
+        turn_prompt_len = run.schedule.turn_prompt_len(start)
+        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, run.prompt_len, run.spans)
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]

@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from meshd.errors import Busy
+from meshd.inference.pictures import Spans, cut_after
 
 Tag = TypeVar("Tag", bound=Hashable)
 
@@ -82,6 +83,7 @@ class _Waiting(Generic[Tag]):
     emit: int
     size_bytes: int
     turn_ends: Sequence[int]
+    spans: Spans
     done: int = 0
 
     @property
@@ -118,9 +120,10 @@ class Batcher(Generic[Tag]):
         emit: int,
         size_bytes: int = 0,
         turn_ends: Sequence[int] = (),
+        spans: Spans = (),
     ) -> None:
         """Queue a run of ``n`` rows that begins at position ``start`` (0 rows: it only waits its time). No slice crosses one
-        of ``turn_ends``. Raises Busy when full."""
+        of ``turn_ends``, or ends within a joined one of the ``spans``. Raises Busy when full."""
         if tag in self._owner:
             raise ValueError(f"{tag!r} is queued already")
         if not 0 <= emit <= n:
@@ -131,7 +134,7 @@ class Batcher(Generic[Tag]):
             raise Busy(f"{self._bytes >> 20} MB of rows wait for this stage already")
         self._owner[tag] = session
         self._bytes += size_bytes
-        self._sessions.setdefault(session, deque()).append(_Waiting(tag, start, n, emit, size_bytes, turn_ends))
+        self._sessions.setdefault(session, deque()).append(_Waiting(tag, start, n, emit, size_bytes, turn_ends, spans))
 
     def remove(self, tag: Tag) -> bool:
         """Forget a run (cancelled, or failed in a slice). False when it is not queued."""
@@ -173,7 +176,7 @@ class Batcher(Generic[Tag]):
             if rows == 0:
                 break
             slices.append(self._advance(session, run, rows))
-            budget -= rows
+            budget = max(0, budget - slices[-1].n)
         return slices
 
     def _chunk(self, run: _Waiting[Tag], budget: int, *, whole: bool) -> int:
@@ -187,6 +190,8 @@ class Batcher(Generic[Tag]):
 
     def _advance(self, session: Hashable, run: _Waiting[Tag], rows: int) -> Slice[Tag]:
         first = run.done
+        if run.spans:
+            rows = min(run.n, cut_after(run.spans, run.start + first + rows) - run.start) - first
         run.done += rows
         wanted_from = run.n - run.emit
         emit = max(0, run.done - max(wanted_from, first))

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from meshd.errors import BadTensor
+from meshd.inference.pictures import Spans
 from meshd.inference.worker.sessions import State
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -30,6 +31,7 @@ class Item:
     prompt_len: int
     rows: Any  # arrays from the loop, tensors inside of the torch stage
     expected: int = 0
+    spans: Spans = ()  # of the prompt's pictures
 
     @property
     def whole_prompt_len(self) -> int:
