@@ -19,6 +19,7 @@ from meshd import device
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untrusted, read_capped
 from meshd.models.files import Progress, unless_rotten
+from meshd.models.gguf.architectures import Survey
 from meshd.models.manifest import (
     Manifest,
     TensorRecord,
@@ -65,7 +66,13 @@ def hash_tensor(folder: Path, tensor: TensorInfo) -> str:
 
 
 def make_manifest(
-    path: Path, name: str, source: str, progress: Progress | None = None, hashes: Mapping[str, str] | None = None
+    path: Path,
+    name: str,
+    source: str,
+    progress: Progress | None = None,
+    hashes: Mapping[str, str] | None = None,
+    *,
+    survey: Survey | None = None,
 ) -> Manifest:
     """The manifest of the folder at ``path``. ``hashes``: those that were computed while it was written. Tensors of missing files
     are recorded without a hash."""
@@ -81,13 +88,14 @@ def make_manifest(
     }
     records.update({tensor: TensorRecord(file, "", (), "") for tensor, file in checkpoint.absent.items()})
     config, tokenizer = config_sha256(folder.config), tokenizer_sha256(path)
-    spec = read_spec(folder, name, "")
+    spec = read_spec(folder, name, "", survey)
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype)),
         source=source,
         config_sha256=config,
         tokenizer_sha256=tokenizer,
         tensors=records,
+        survey=survey,
     )
 
 

@@ -15,14 +15,18 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from meshd.dtypes import GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, is_plain_file_name, parse_json_untrusted, read_capped
+from meshd.models.gguf.architectures import GgufFacts, Survey, facts_of
 from meshd.vocabulary import ModelSpec
 
 MANIFEST_FILE: Final = "meshd-manifest.json"
 FORMAT: Final = 1
 GGUF_FORMAT: Final = 2  # versions that know format 1 alone refuse it, and could not compute the model
+SURVEY_FORMAT: Final = 3  # the same for a GGUF with a `Survey`
 DIGEST_CHARS: Final = 32  # 128 bits: adverts carry it
 
 TOKENIZER_FILES: Final = (
@@ -53,6 +57,7 @@ class Manifest:
     tokenizer_sha256: str
     tensors: Mapping[str, TensorRecord]
     revision: str = ""  # the hub's commit, where the model came from there
+    survey: Survey | None = None
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -119,14 +124,17 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
     )
 
 
-def format_of(spec: ModelSpec) -> int:
-    """The format of the model's manifest."""
-    return GGUF_FORMAT if spec.dtype in GGUF else FORMAT
+def format_of(manifest: Manifest) -> int:
+    """The oldest format that can express the manifest."""
+    if manifest.survey is not None:
+        return SURVEY_FORMAT
+    return GGUF_FORMAT if manifest.spec.dtype in GGUF else FORMAT
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Write the manifest into a folder that is not installed yet."""
-    document = {"format": format_of(manifest.spec), **asdict(manifest)}
+    given = {key: value for key, value in asdict(manifest).items() if value is not None}
+    document = {"format": format_of(manifest), **given}
     (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
 
 
@@ -135,12 +143,20 @@ def read_manifest(folder: Path) -> Manifest:
     return parse_manifest_untrusted(read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES))
 
 
+def read_facts(folder: Path) -> GgufFacts:
+    """The facts of the GGUF model in ``folder``. Raises ModelRefused."""
+    config = parse_json_untrusted(read_capped(folder / "config.json", JSON_CAP_BYTES), "config.json")
+    if (facts := facts_of(config, read_manifest(folder).survey)) is None:
+        raise ModelRefused(f"{folder.name} is not a GGUF model")
+    return facts
+
+
 def parse_manifest_untrusted(text: bytes) -> Manifest:
     """A manifest from a file or a peer. Raises only ModelRefused."""
     document = parse_json_untrusted(text, MANIFEST_FILE)
-    if document.get("format") not in (FORMAT, GGUF_FORMAT):
+    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT):
         raise ModelRefused(
-            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} and {GGUF_FORMAT}"
+            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {SURVEY_FORMAT}"
         )
     try:
         manifest = Manifest(
@@ -150,10 +166,15 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             tokenizer_sha256=_text(document["tokenizer_sha256"]),
             tensors={name: _record(name, entry) for name, entry in document["tensors"].items()},
             revision=_text(document.get("revision", "")),
+            survey=msgspec.convert(document.get("survey"), Survey | None),
         )
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
+    except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error
-    if document["format"] != format_of(manifest.spec):
+    if (survey := manifest.survey) is not None:
+        count = manifest.spec.num_layers
+        if {len(survey.cached), len(survey.states)} != {count} or max((survey.stride, *survey.windowed)) >= count:
+            raise ModelRefused(f"{MANIFEST_FILE} is damaged: its survey is not one of {count} layers")
+    if document["format"] != format_of(manifest):
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {manifest.spec.dtype} has another format")
     found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype)
     if found != manifest.spec.digest:

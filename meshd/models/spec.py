@@ -28,7 +28,7 @@ from meshd.models.checkpoint import (
     read_checkpoint,
 )
 from meshd.models.files import disk_errors
-from meshd.models.gguf.architectures import cached_values, facts_of
+from meshd.models.gguf.architectures import Survey, cached_values, facts_of
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------
@@ -238,12 +238,12 @@ def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
         return open_folder(path).tensors_of(layers)
 
 
-def read_spec(folder: ModelFolder, name: str, digest: str) -> ModelSpec:
+def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None = None) -> ModelSpec:
     """The spec of a folder. Layers whose file is missing count like the median of the others."""
     text = text_config(folder.config)
     hidden = _number(text, _HIDDEN)
     tensors, anatomy = folder.checkpoint.tensors, folder.anatomy
-    facts = facts_of(folder.config)
+    facts = facts_of(folder.config, survey)
     dtype = _dtype(folder.checkpoint) if facts is None else facts.dtype
     count = len(anatomy.layers)
     values = kv_values(text, hidden) if facts is None else cached_values(facts.values, range(count)) / count

@@ -27,7 +27,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.manifest import GGUF_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of
 from meshd.models.spec import dissect
@@ -148,7 +148,7 @@ class Fetcher:
             try:
                 with trio.fail_after(OFFER_S):
                     stream = await (await self._links.get(node)).open(
-                        ManifestRequest(digest, GGUF_FORMAT).message(), bulk=True
+                        ManifestRequest(digest, SURVEY_FORMAT).message(), bulk=True
                     )
                     try:
                         await stream.end()

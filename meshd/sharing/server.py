@@ -85,7 +85,7 @@ class ShareServer:
             return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
         self._shelves.pop(digest, None)  # a transfer begins: re-read the disk
         shelf = await self._shelf(digest)
-        if format_of(shelf.model.spec) > newest:
+        if format_of(shelf.model.manifest) > newest:
             raise ModelNotFound(f"this node has no model {digest} that your version can read")
         return await trio.to_thread.run_sync(_offer_of, shelf)
 

@@ -1,8 +1,8 @@
 """Describes a range of a stored GGUF model as a GGUF of its own (a *slice*), which llama.cpp loads as a small model.
 
 The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs a model with layers numbered from 0, so
-a slice renames them and says where each lies. No weight is copied for that (`weights.py`). The library receives rows, never token
-ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros.
+a slice renames them and says where each lies. No weight is copied for that (`weights.py`). The library receives rows, not token
+ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros. An uncut model is one slice.
 
 Errors: ModelRefused; StoreFull and StateError from the disk.
 """
@@ -23,19 +23,22 @@ import gguf
 import numpy as np
 
 from meshd import system
+from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo
 from meshd.models.files import disk_errors
 from meshd.models.gguf.architectures import (
     BlockLayout,
     GgufFacts,
-    facts_of,
+    architecture_of,
+    attention_widths,
     layer_count,
     layout_of,
     part_metadata,
     part_shared,
+    text_only,
 )
-from meshd.models.manifest import read_manifest
+from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
@@ -82,11 +85,13 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class GgufSlice:
-    """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``."""
+    """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``. ``attention_widths`` is
+    what the function of that name returns."""
 
     folder: Path
     metadata: Mapping[str, tuple[str, Any]]
     parts: list[Part]
+    attention_widths: tuple[int, int] | None = None
 
     @contextlib.contextmanager
     def outline(self) -> Iterator[Path]:
@@ -114,22 +119,30 @@ class GgufSlice:
 def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) -> GgufSlice:
     """The slice for ``layers``. ``widen`` makes all its matrices float32, up to eight times the size."""
     with disk_errors(folder):
-        model = open_folder(folder)
-        facts = facts_of(model.config)
-        if facts is None:
-            raise ModelRefused(f"{folder.name} is not a GGUF model")
-        layout = layout_of(facts.values, layers)
-        held = {tensor.name: _stored(facts, folder, tensor) for tensor in model.tensors_of(layers)}
-        ends = _head(held) if layers.end == layer_count(facts.values) else _stand_in_head(facts)
-        parts = [*ends, *_blocks(facts, folder, held, layout), *_shared(facts, layout)]
-    metadata = _metadata(facts, layout, parts)
-    return GgufSlice(folder, metadata, parts if widen is None else [_widened(part, widen) for part in parts])
+        facts = read_facts(folder)
+        held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
+        records = read_manifest(folder).tensors
+    holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
+    piece = cut_slice(folder, facts, holes, held, layers)
+    return piece if widen is None else replace(piece, parts=[_widened(part, widen) for part in piece.parts])
+
+
+def cut_slice(
+    folder: Path, facts: GgufFacts, holes: Mapping[str, Part], held: Mapping[str, Part], layers: LayerRange
+) -> GgufSlice:
+    """The slice for ``layers``. ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need."""
+    layout = layout_of(facts.values, layers)
+    outer = {name: held.get(name, hole) for name, hole in holes.items() if not name.startswith("blk.")}
+    if not architecture_of(facts.values).uncut:
+        outer |= _without_table(outer) if layers.end == layer_count(facts.values) else _stand_in_vocabulary(outer)
+    parts = [*outer.values(), *_blocks(holes, held, layout), *_shared(facts, layout)]
+    return GgufSlice(folder, _metadata(facts, layout, parts), parts, attention_widths(facts.values, layout))
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
     """``key -> (type, value)``. An array has its element type."""
     changed = part_metadata(facts.values, layout)
-    found = dict(facts.metadata)
+    found = {key: value for key, value in facts.metadata.items() if text_only(key)}
     for key, value in changed.items():
         if value is None:
             found.pop(key, None)
@@ -137,40 +150,40 @@ def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> d
             found[key] = (found[key][0], value)
         else:
             found[key] = ("UINT32", value)
+    return found | without_tokenizer(facts.architecture, parts)
+
+
+def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
+    """The keys with which the library takes token ids, and loads no vocabulary."""
     vocabulary = next(part.shape[0] for part in parts if part.name == "token_embd.weight")
+    return {"tokenizer.ggml.model": ("STRING", "no_vocab"), f"{architecture}.vocab_size": ("UINT32", vocabulary)}
+
+
+def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
+    """The library requires a token table even with an untied head, but its rows are replaced. That table is therefore a hole of
+    the smallest type."""
+    if "output.weight" not in outer:
+        return {}
+    table = outer["token_embd.weight"]
+    kind = next(kind for kind in _SMALLEST if table.shape[1] % gguf.GGML_QUANT_SIZES[kind][0] == 0)
+    return {table.name: Part(table.name, kind, table.shape, None)}
+
+
+def _stand_in_vocabulary(outer: Mapping[str, Part]) -> dict[str, Part]:
     return {
-        **found,
-        "tokenizer.ggml.model": ("STRING", "no_vocab"),
-        f"{facts.architecture}.vocab_size": ("UINT32", vocabulary),
+        name: Part(name, gguf.GGMLQuantizationType[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
+        for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))
+        if name in outer
     }
 
 
-def _head(held: Mapping[str, Part]) -> list[Part]:
-    """The output tensors. The library requires a token table even with an untied head, but never uses it. That table is
-    therefore a hole of the smallest type. (The first stage does its own embedding lookup.)"""
-    if "output.weight" not in held:
-        return [held["token_embd.weight"], held["output_norm.weight"]]
-    head = held["output.weight"]
-    kind = next(kind for kind in _SMALLEST if head.shape[1] % gguf.GGML_QUANT_SIZES[kind][0] == 0)
-    return [Part("token_embd.weight", kind, head.shape, None), held["output_norm.weight"], head]
-
-
-def _stand_in_head(facts: GgufFacts) -> Iterator[Part]:
-    width = int(facts.values[f"{facts.architecture}.embedding_length"])
-    yield Part("output_norm.weight", gguf.GGMLQuantizationType.F32, (width,), None)
-    for name in ("token_embd.weight", "output.weight"):
-        if name in facts.types:
-            yield Part(name, gguf.GGMLQuantizationType.F16, (STAND_IN_TOKENS, width), None)
-
-
-def _blocks(facts: GgufFacts, folder: Path, held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
-    """The blocks' tensors. Stand-ins take their shapes from the manifest, since the originals may be on other devices."""
-    records = read_manifest(folder).tensors
+def _blocks(holes: Mapping[str, Part], held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
+    """The blocks' tensors. Stand-ins are holes, since the originals may be on other devices."""
     for index, layer in enumerate(layout.blocks):
-        for name, record in records.items():
-            if name.startswith(prefix := f"blk.{layer}."):
-                part = held[name] if index in layout.real else _hole(name, facts.types[name], record.shape)
-                yield replace(part, name=f"blk.{index}.{name.removeprefix(prefix)}")
+        prefix, parts = f"blk.{layer}.", held if index in layout.real else holes
+        for name in holes:
+            if name.startswith(prefix):
+                yield replace(parts[name], name=f"blk.{index}.{name.removeprefix(prefix)}")
 
 
 def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
@@ -208,7 +221,7 @@ def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
 
 def _widened(part: Part, widen: Widen) -> Part:
     f32, pieces = gguf.GGMLQuantizationType.F32, part.pieces
-    if pieces is None or part.kind == f32:
+    if pieces is None or part.kind == f32 or part.kind.name not in GGUF:
         return part
 
     return replace(part, kind=f32, place=None, pieces=lambda: (widen(data, part.kind) for data in pieces()))

@@ -1,8 +1,9 @@
 """GGUF architectures: a stored model's config, where it may be cut, and the metadata of each part. Pure.
 
 Given the right metadata, llama.cpp loads layers ``a..b`` as a small model. The rules differ by architecture, and a wrong rule
-silently gives wrong answers. Only architectures in the table below are therefore kept as GGUF. Each was verified: its parts, run
-in sequence, give the whole model's logits bit for bit.
+silently gives wrong answers. The common architectures are listed below, and tests prove that their parts give the whole model's
+logits bit for bit. For any other model the library is asked when it is pulled (`Survey`). If its parts differ from the whole, it
+stays *uncut*: each of its replicas is one device.
 
 The library rejects some layer ranges; it may require a sliding-window layer, for example. Such a part gets *stand-ins*, layers of
 zeros that no row passes through (`BlockLayout`). Errors: ModelRefused naming the architecture.
@@ -12,7 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
@@ -35,12 +38,16 @@ class Architecture:
     recurrent: int = 0  # the same for layers with a recurrent state
     stride: int = 1  # period of a layer pattern hard-coded in the library
     fewest: int = 1  # fewest layers that the library loads
-    whole: int = 0  # it recognises a variant by this number of layers: such a model is not cut
+    whole: int = 0  # it recognises a variant by this number of layers: each part is padded to that many
+    large: int = 0  # the variant with this number of layers scales its attention otherwise
+    output: str = "l_out"  # the name of a layer's result, without the layer's number
+    lookup: str = ""  # the name of the token table's rows, where the library is left to make the embeddings of them
+    uncut: bool = False  # the layers run only all together, and need the token ids
 
     @property
     def scaled(self) -> bool:
-        """True where embeddings are multiplied by the root of their width."""
-        return self.embedding == "inp_scaled"
+        """True where meshd multiplies embeddings by the root of their width."""
+        return self.embedding == "inp_scaled" and not self.lookup
 
 
 ARCHITECTURES: Final[Mapping[str, Architecture]] = {
@@ -60,8 +67,33 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
     "qwen3next": Architecture("model.embed_tokens", recurrent=4),
 }
 
+_Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
+_Name = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What llama.cpp has shown of a model that the table does not cover. The manifest keeps it.
+
+    By layer: ``cached`` counts a token's values in the KV cache, and ``states`` the bytes of a session's recurrent state.
+    ``span`` is the window of the layers in ``windowed``. ``stride`` is 0 for a model that stays uncut. The other fields are
+    those of `Architecture`.
+    """
+
+    cached: tuple[_Size, ...]
+    states: tuple[_Size, ...]
+    windowed: tuple[_Size, ...] = ()
+    span: _Size = 0
+    stride: _Size = 0
+    lookup: _Name = ""
+    embedding: _Name = ""
+    output: _Name = ""
+
+
+_SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`
 _WINDOWED: Final = "attention.sliding_window_pattern"
 _RECURRENT: Final = "attention.recurrent_layers"
+_SOFTMAX, _SIGMOID = 1, 2  # the library's numbers for the ways to weigh experts
 
 
 def _own(metadata: Metadata, key: str) -> Any:
@@ -69,25 +101,33 @@ def _own(metadata: Metadata, key: str) -> Any:
     return metadata.get(f"{metadata['general.architecture']}.{key}")
 
 
+def listed(metadata: Metadata) -> Architecture | None:
+    """The table's rules for a model. None if they do not cover it, so that it needs a `Survey`."""
+    needs_ids = _own(metadata, "attention.shared_kv_layers") or _own(metadata, "embedding_length_per_layer_input")
+    rotated = "prism.hadamard.version" in metadata
+    return None if needs_ids or rotated else ARCHITECTURES.get(metadata["general.architecture"])
+
+
 def architecture_of(metadata: Metadata) -> Architecture:
-    """The rules for a GGUF's architecture. Raises ModelRefused if it is unsupported."""
-    name = str(metadata.get("general.architecture", ""))
-    found = ARCHITECTURES.get(name)
-    if found is None:
-        raise ModelRefused(
-            f"GGUF architecture {name!r} cannot be cut into stages yet (only {', '.join(sorted(ARCHITECTURES))})"
+    """The rules for a model. Raises ModelRefused if it lacks the survey that it needs."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return Architecture(
+            survey.embedding,
+            recurrent=int(any(survey.states)),
+            stride=survey.stride or 1,
+            output=survey.output,
+            lookup=survey.lookup,
+            uncut=not survey.stride,
         )
-    if _own(metadata, "attention.shared_kv_layers") or _own(metadata, "embedding_length_per_layer_input"):
-        raise ModelRefused(
-            f"this variant of GGUF architecture {name!r} cannot be cut into stages:"
-            " its late layers need the token ids, or the keys and values of early ones"
-        )
+    if (found := listed(metadata)) is None:
+        raise ModelRefused(f"GGUF architecture {metadata['general.architecture']!r} cannot be cut into stages yet")
     return found
 
 
 def layer_count(metadata: Metadata) -> int:
-    """The number of layers, excluding draft blocks. Raises ModelRefused, as `architecture_of` does."""
-    architecture_of(metadata)
+    """The number of layers, excluding draft blocks. Raises ModelRefused."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return len(survey.cached)
     name = metadata["general.architecture"]
     count = metadata.get(f"{name}.block_count")
     drafting = metadata.get(f"{name}.nextn_predict_layers") or 0
@@ -98,8 +138,8 @@ def layer_count(metadata: Metadata) -> int:
 
 def stride_of(metadata: Metadata) -> int:
     """The alignment of range starts. An unaligned range would compute stand-ins for every token."""
-    rules = architecture_of(metadata)
-    return rules.whole if layer_count(metadata) == rules.whole else rules.stride
+    rules, count = architecture_of(metadata), layer_count(metadata)
+    return count if rules.uncut or count == rules.whole else rules.stride
 
 
 # --- kinds of layers --------------------------------------------------------------------------------------------------
@@ -107,13 +147,30 @@ def stride_of(metadata: Metadata) -> int:
 
 def windowed_layers(metadata: Metadata) -> list[int]:
     """The layers with a sliding window."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return list(survey.windowed)
     usual = architecture_of(metadata).window
     declared = usual and _own(metadata, "attention.sliding_window")
     return _marked(_own(metadata, _WINDOWED) or usual, layer_count(metadata)) if declared else []
 
 
+def attention_span(metadata: Metadata) -> int:
+    """The tokens in a sliding window; 0 without one."""
+    survey = metadata.get(_SURVEY)
+    return int(_own(metadata, "attention.sliding_window") or 0 if survey is None else survey.span)
+
+
+def attention_layers(metadata: Metadata) -> list[int]:
+    """The layers that keep keys and values for each token."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return _marked(list(survey.cached), len(survey.cached))
+    return sorted(set(range(layer_count(metadata))) - set(recurrent_layers(metadata)))
+
+
 def recurrent_layers(metadata: Metadata) -> list[int]:
-    """The layers that keep one state for a session, instead of keys and values for each token."""
+    """The layers that keep one state for a session."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return _marked(list(survey.states), len(survey.states))
     usual = architecture_of(metadata).recurrent
     pattern = _own(metadata, _RECURRENT) or _own(metadata, "full_attention_interval") or usual
     return _marked(pattern, layer_count(metadata)) if usual else []
@@ -128,6 +185,8 @@ def _marked(pattern: int | list[Any], count: int) -> list[int]:
 
 def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
     """The number of KV cache values per token in ``layers``."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return int(sum(survey.cached[layer] for layer in layers))
     windowed, recurrent = windowed_layers(metadata), recurrent_layers(metadata)
 
     def number(key: str, layer: int) -> int:
@@ -148,6 +207,8 @@ def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
 
 def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
     """Bytes of recurrent state per session in ``layers``."""
+    if (survey := metadata.get(_SURVEY)) is not None:
+        return int(sum(survey.states[layer] for layer in layers))
     kernel, inner, size, groups = (
         int(_own(metadata, f"ssm.{key}") or 0) for key in ("conv_kernel", "inner_size", "state_size", "group_count")
     )
@@ -169,19 +230,35 @@ class BlockLayout:
 def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     """``layers`` plus the stand-ins that keep the library from aborting or computing wrong results."""
     rules, count = architecture_of(metadata), layer_count(metadata)
-    own, recurrent = range(layers.start, layers.end), recurrent_layers(metadata)
-    kinds = windowed_layers(metadata), recurrent, [layer for layer in range(count) if layer not in recurrent]
+    own = range(layers.start, layers.end)
+    if rules.uncut and len(own) < count:
+        raise ModelRefused(f"this model of architecture {metadata['general.architecture']!r} runs only whole")
+    kinds = windowed_layers(metadata), recurrent_layers(metadata), attention_layers(metadata)
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
-    before = [layers.start] * (layers.start % rules.stride)
+    before = list(range(layers.start - layers.start % rules.stride, layers.start))
+    while len(own) < count and _is_lite(metadata, len(before) + len(own) + len(more)):
+        more.append(layers.start)
     if layers.end == count:  # otherwise they go after the exit point and are never computed
         before, more = before + more, []
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
 
 
+def text_only(key: str) -> bool:
+    """False for the key by which Qwen3-VL adds parts of a picture to several layers. For text it adds zeros."""
+    return not key.endswith(".n_deepstack_layers") or not key.startswith("qwen3vl")
+
+
+def _is_lite(metadata: Metadata, blocks: int) -> bool:
+    """Whether the library would take so many blocks for DeepSeek V2 Lite."""
+    return metadata["general.architecture"] == "deepseek2" and blocks in (26, 27)
+
+
 def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     """The keys in which a part differs from the whole; None for those that it leaves out."""
     name, count, blocks = metadata["general.architecture"], layer_count(metadata), layout.blocks
+    if architecture_of(metadata).uncut and not _own(metadata, "nextn_predict_layers"):
+        return {}
     changed: dict[str, Any] = {"block_count": len(blocks), "nextn_predict_layers": None}
     for key, value in metadata.items():
         short = key.removeprefix(f"{name}.")
@@ -192,7 +269,20 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
             changed[key] = [int(layer in kind) for layer in blocks]
     if dense := _own(metadata, "leading_dense_block_count"):
         changed["leading_dense_block_count"] = sum(layer < dense for layer in blocks)
+    if name == "deepseek2":  # older files leave both to the number of layers
+        glm = count in (47, 48) and _own(metadata, "vocab_size") == 154_880
+        changed["expert_gating_func"] = _own(metadata, "expert_gating_func") or (_SIGMOID if glm else _SOFTMAX)
+        changed["attention.q_lora_rank"] = _own(metadata, "attention.q_lora_rank") or 0
     return {f"{name}.{key}": value for key, value in changed.items()}
+
+
+def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int] | None:
+    """The width by whose root the library would divide a part's attention, and the right one. None if it is right already."""
+    if layer_count(metadata) != architecture_of(metadata).large or len(layout.blocks) == layer_count(metadata):
+        return None
+    heads = _own(metadata, "attention.head_count")
+    right = _own(metadata, "embedding_length") // (heads[0] if isinstance(heads, list) else heads)
+    return _own(metadata, "attention.key_length") or right, right
 
 
 def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
@@ -221,6 +311,7 @@ class GgufFacts:
     metadata: Mapping[str, tuple[str, Any]]
     types: Mapping[str, str]
     shared: Mapping[str, tuple[str, bytes]]
+    survey: Survey | None = None
 
     @property
     def architecture(self) -> str:
@@ -228,12 +319,12 @@ class GgufFacts:
 
     @property
     def values(self) -> dict[str, Any]:
-        """The metadata without types."""
-        return {key: value for key, (_, value) in self.metadata.items()}
+        """The metadata without types, and the survey."""
+        return {key: value for key, (_, value) in self.metadata.items()} | {_SURVEY: self.survey}
 
 
-def facts_of(config: Mapping[str, Any]) -> GgufFacts | None:
-    """The GGUF facts in a stored config; None for other formats. Raises ModelRefused if they are damaged."""
+def facts_of(config: Mapping[str, Any], survey: Survey | None = None) -> GgufFacts | None:
+    """The GGUF facts in a stored config and manifest; None for other formats. Raises ModelRefused if they are damaged."""
     section = config.get(SECTION)
     if section is None:
         return None
@@ -244,6 +335,7 @@ def facts_of(config: Mapping[str, Any]) -> GgufFacts | None:
             metadata={key: (str(kind), value) for key, (kind, value) in section["metadata"].items()},
             types=dict(section["types"]),
             shared={name: (str(kind), bytes.fromhex(data)) for name, (kind, data) in section["shared"].items()},
+            survey=survey,
         )
         cached_values(facts.values, range(layer_count(facts.values)))
     except (LookupError, TypeError, ValueError, AttributeError) as error:

@@ -23,7 +23,7 @@ from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorPlan, write_index, write_safetensors
 from meshd.models.files import Progress
-from meshd.models.gguf.architectures import SECTION, layer_count
+from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, architecture_of, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
@@ -32,11 +32,12 @@ from meshd.models.spec import dissect
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
-_KEPT: Final = ("general.architecture", "general.quantization_version")
+_KEPT: Final = ("general.architecture", "general.quantization_version", "prism.")
+_INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # of tables that some architectures look up
 
 
 def keep_gguf(
-    source: Path,
+    source: Path | Gguf,
     target: Path,
     progress: Progress | None = None,
     reserve: Callable[[int, int], object] = lambda _total, _largest: None,
@@ -46,7 +47,7 @@ def keep_gguf(
 
     ``reserve`` is called with the total size and the largest file's, and then ``begin``, before any weight is read.
     """
-    files = lay_out(open_gguf(source), target)
+    files = lay_out(source if isinstance(source, Gguf) else open_gguf(source), target)
     sizes = [sum(tensor.size_bytes for tensor in tensors) for tensors in files.values()]
     reserve(sum(sizes), max(sizes))
     begin()
@@ -60,10 +61,11 @@ def keep_gguf(
 
 def lay_out(model: Gguf, target: Path) -> dict[str, list[GgufTensor]]:
     """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order."""
-    layers = layer_count(model.metadata)
+    architecture_of(model.metadata)
+    layers = _stored_layers(model)
     placed = dict(stored_tensors(model))
     config = _config(model, layers, placed)
-    files = dissect(placed, layers, config["tie_word_embeddings"]).files()
+    files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
     write_small_files(target, config, kept_tokenizer(model), model.metadata)
     write_index(target, {name: file for file, names in files.items() for name in names})
     return {
@@ -81,24 +83,42 @@ def kept_tokenizer(model: Gguf) -> tuple[Json | None, Json] | None:
 
 
 def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
-    """The tensors to store, by name: both ends and the layers, without draft blocks."""
-    layers = layer_count(model.metadata)
+    """The tensors to store, by name: all but draft blocks and those that `is_shared`."""
+    layers = _stored_layers(model)
     for tensor in model.tensors:
         match = _LAYER.match(tensor.name)
-        if tensor.name in _ENDS or (match is not None and int(match[1]) < layers):
+        if int(match[1]) < layers if match else not is_shared(tensor):
             yield tensor.name, tensor
+
+
+def needs_survey(model: Gguf) -> bool:
+    """True unless the table of architectures covers this model, with all its tensors."""
+    outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
+    return listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
+
+
+def _stored_layers(model: Gguf) -> int:
+    """A model that passes through its layers several times counts each pass in its metadata."""
+    numbers = [int(match[1]) for tensor in model.tensors if (match := _LAYER.match(tensor.name))]
+    if not numbers or not isinstance(name := model.metadata.get("general.architecture"), str):
+        name = model.metadata.get("general.architecture")
+        raise ModelRefused(f"GGUF architecture {name!r} cannot be run: this file is no decoder with numbered layers")
+    count = layer_count(model.metadata)
+    return count if name in ARCHITECTURES else min(count, max(numbers) + 1)
 
 
 def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[str, Any]:
     metadata, table = model.metadata, placed.get("token_embd.weight")
     name = metadata["general.architecture"]
-    if table is None or len(table.shape) != 2 or "output_norm.weight" not in placed:
-        raise ModelRefused("GGUF tensor 'token_embd.weight' or 'output_norm.weight' is missing or misshapen")
+    if table is None or len(table.shape) != 2:
+        raise ModelRefused(f"GGUF architecture {name!r} cannot be run: 'token_embd.weight' is missing or no matrix")
+    if "output_norm.weight" not in placed and not needs_survey(model):
+        raise ModelRefused("GGUF tensor 'output_norm.weight' is missing")
     sizes: dict[str, int] = {}
     for stored, tensor in placed.items():
         if stored.startswith("blk."):
             sizes[tensor.kind] = sizes.get(tensor.kind, 0) + tensor.size_bytes
-    unknown = sorted({tensor.kind for tensor in placed.values()} - set(GGUF))
+    unknown = sorted({tensor.kind for tensor in placed.values()} - set(GGUF) - _INTEGERS)
     if unknown or not sizes:
         raise ModelRefused(f"GGUF tensors of type {', '.join(unknown)} cannot be run")
     heads = metadata.get(f"{name}.attention.head_count")
@@ -120,7 +140,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
             "metadata": {
                 key: [model.types[key], value]
                 for key, value in metadata.items()
-                if key in _KEPT or key.startswith(f"{name}.")
+                if key.startswith((*_KEPT, f"{name}."))
             },
             "types": {stored: tensor.kind for stored, tensor in placed.items()},
             "shared": dict(_shared(model)),
@@ -140,16 +160,13 @@ def _quantisation(metadata: Mapping[str, Any]) -> str | None:
 
 def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
     """The shared tensors. Without them a stage still loads, but every row is wrong."""
-    for tensor in model.tensors:
-        if _LAYER.match(tensor.name) is None and tensor.name not in _ENDS:
-            if not is_shared(tensor):
-                raise ModelRefused(f"GGUF tensor {tensor.name!r} has no known place in a model that is cut into stages")
-            yield tensor.name, [tensor.kind, b"".join(tensor.pieces()).hex()]
+    for tensor in filter(is_shared, model.tensors):
+        yield tensor.name, [tensor.kind, b"".join(tensor.pieces()).hex()]
 
 
 def is_shared(tensor: GgufTensor) -> bool:
     """True for a small tensor outside the layers, which is stored in the config."""
-    other = _LAYER.match(tensor.name) is None and tensor.name not in _ENDS
+    other = _LAYER.match(tensor.name) is None and tensor.name not in (*_ENDS, "output.bias")
     return other and len(tensor.shape) == 1 and tensor.size_bytes <= _SHARED_CAP_BYTES
 
 
