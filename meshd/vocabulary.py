@@ -250,6 +250,8 @@ class Residence(Struct, frozen=True, array_like=True):
     size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0  # what they take of the node's budget
     young: bool = False  # they may not leave yet
     idle: bool = False  # the room does not cover the model, and would for a request
+    stored: LayerRange | None = None  # the layers that it held last, which its disk has
+    resuming: bool = False  # the node has just started, and served them when it stopped
 
 
 CAPABILITY_VERSION: Final = 2

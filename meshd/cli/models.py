@@ -20,7 +20,7 @@ from meshd.cli.common import Json, StateDir, bars, console, model_name, state_di
 from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
-from meshd.election import service
+from meshd.election.last_range import read_last_range
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
@@ -150,7 +150,7 @@ def _server_of(model: StoredModel, state: Path) -> str | None:
     if (status := background.status(state)) is not None:
         held = any(each.get("digest") in digests for each in models_of(status))
     else:  # the saved range is only a guess: it outlasts an unload
-        held = any(service.read_last_range(state, digest) for digest in digests)
+        held = any(read_last_range(state, digest) for digest in digests)
     return holder_of(state) if held else None
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from itertools import accumulate, pairwise
@@ -165,6 +165,34 @@ def one_replica(
     else:
         _fill(room, free, level, generous=generous)
     return room.decisions if min(room.replicas) > level else {}
+
+
+def as_before(
+    spec: ModelSpec,
+    devices: Sequence[Participant],
+    settings: ElectionSettings,
+    stored: Mapping[NodeId, LayerRange],
+    resuming: Container[NodeId],
+) -> dict[NodeId, Decision]:
+    """Like `one_replica`, but every device takes the range that it has ``stored``. Those that are ``resuming`` go first."""
+    room, free = _begin(spec, devices, settings)
+    level = min(room.replicas)
+    able = [
+        (d, stored[d.node_id]) for d in free if d.node_id in stored and fits(room.sizes, d, stored[d.node_id], settings)
+    ]
+    while level in room.replicas:
+        thin = room.replicas.index(level)
+        if not (useful := [(device, layers) for device, layers in able if thin in layers]):
+            return {}
+        room.take(*max(useful, key=lambda each: (each[0].node_id in resuming, each[1].end)), "resume")
+    return room.decisions
+
+
+def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: ElectionSettings) -> bool:
+    """Whether a device can hold a range that was not cut for it just now."""
+    if layers.end > sizes.num_layers or not sizes.allows(layers):
+        return False
+    return sizes.bytes(layers.start, layers.end) <= weight_budget(device.capacity_mb, settings)
 
 
 def _begin(

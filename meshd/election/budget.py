@@ -1,7 +1,7 @@
 """A node's memory: what its models take, and how they share the rest as KV. Pure.
 
-A capacity leaves out one worker and one tokenizer process. Every further process is paid from the budget for weights. All that
-weights and processes do not take serves KV, so the reserve is only the least.
+A capacity leaves out one worker. Every further one is paid from the budget for weights. All that weights and workers do not take
+serves KV, so the reserve is only the least.
 """
 
 from __future__ import annotations
@@ -17,12 +17,11 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What a model takes on a node. Its tokenizer always runs, its worker only while the node holds layers."""
+    """What a model takes on a node. Its worker runs only while the node holds layers."""
 
     spec: ModelSpec
     stride: int = 1
     worker_bytes: int = 0
-    tokenizer_bytes: int = 0
 
     def size_bytes(self, layers: LayerRange) -> int:
         return self.spec.weight_bytes(layers) + self.worker_bytes
@@ -30,8 +29,8 @@ class Footprint:
 
 def budget_bytes(capacity_mb: float, settings: ElectionSettings, models: Sequence[Footprint]) -> int:
     """What the weights and workers of these models may take on a device."""
-    one_set = min((each.worker_bytes + each.tokenizer_bytes for each in models if each.worker_bytes), default=0)
-    return max(0, weight_budget(capacity_mb, settings) + one_set - sum(each.tokenizer_bytes for each in models))
+    first_worker = min((each.worker_bytes for each in models if each.worker_bytes), default=0)
+    return weight_budget(capacity_mb, settings) + first_worker
 
 
 def kv_shares(
@@ -42,7 +41,7 @@ def kv_shares(
     Each gets room for equally many tokens, up to its model's context. What remains then goes to all, for parallel answers.
     """
     reserve_bytes = int(capacity_mb * MB) - weight_budget(capacity_mb, settings)
-    # Weights may overdraw their budget: during a move, or when a further tokenizer has started. Then KV pays, up to a limit.
+    # Weights may overdraw their budget: during a move, or when a further model has lowered it. Then KV pays, up to a limit.
     pool_bytes = max(reserve_bytes + free_bytes, reserve_bytes // 4)
     costs = [token_bytes(spec, layers) for spec, layers in parts]
     needs = [kv_bytes_for(spec, layers, spec.context) for spec, layers in parts]

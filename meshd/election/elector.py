@@ -21,9 +21,9 @@ from enum import Enum, auto
 from random import Random
 from typing import Final
 
-from meshd.election.assign import Decision, counts, order, too_small
+from meshd.election.assign import Decision, counts, fits, order, too_small
 from meshd.election.budget import Footprint
-from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget, weight_budget
+from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
 from meshd.election.layout import EMPTY, Layout, is_exclusive
 from meshd.election.messages import HoldAnswer, HoldRequest
@@ -486,12 +486,10 @@ class Elector:
     def _free_choice(self, now: float) -> Decision:
         if self._pinned is not None:
             return Decision(self._pinned, "pinned")
-        seat, mine = self._seat(None, now), self._watch.mine
-        # Beside other models, the old range may take memory that is planned for them.
-        resumes = not self.shares or (seat.layers is not None and mine is not None and len(mine.offers) == 1)
-        if self._resume is not None and resumes and self._useful(self._resume, self._others(now)):
+        # Where memory is shared, the old range may take what is planned for other models. There the plan knows of it.
+        if self._resume is not None and not self.shares and self._useful(self._resume, self._others(now)):
             return Decision(self._resume, "resume")
-        return seat
+        return self._seat(None, now)
 
     def _plan(self, mine: LayerRange | None, now: float) -> tuple[Layout, Layout]:
         """The room in which this node holds ``mine``, and the plan for it."""
@@ -543,8 +541,7 @@ class Elector:
 
     def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
         """True if the range fits and, if there are gaps, covers part of one."""
-        budget = weight_budget(self._watch.device(None).capacity_mb, self._settings)
-        if layers.end > self._sizes.num_layers or self._sizes.bytes(layers.start, layers.end) > budget:
+        if not fits(self._sizes, self._watch.device(None), layers, self._settings):
             return False
         replicas = counts((d.layers for d in others if d.layers), self._sizes.num_layers)
         return 0 not in replicas or 0 in replicas[layers.start : layers.end]

@@ -40,6 +40,8 @@ class RoomModel:
 
     ``position`` is its earliest place among a node's models. ``dedicated``: a node serves it that cannot ask for it to be loaded
     again (a released one), so it stays.
+
+    ``stored``: the layers that each node held last. ``resuming``: the nodes that have just started, and served them until they stopped.
     """
 
     digest: str
@@ -52,6 +54,8 @@ class RoomModel:
     dedicated: bool = False
     devices: Mapping[NodeId, Participant] = field(default_factory=dict)
     exclusive: frozenset[NodeId] = frozenset()
+    stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
+    resuming: frozenset[NodeId] = frozenset()
 
     def replicas(self, parts: Iterable[ModelPart]) -> int:
         """The replicas of its thinnest layer."""
@@ -148,6 +152,8 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> R
         dedicated=any(m.advert.offer.residence is None and m.advert.free_bytes is None for m in members),
         devices={m.node_id: replace(Participant.of(m.advert), layers=None) for m in members},
         exclusive=frozenset(m.node_id for m in members if is_exclusive(m.advert)),
+        stored={node: residence.stored for node, residence in known.items() if residence.stored},
+        resuming=frozenset(node for node, residence in known.items() if residence.resuming),
     )
 
 

@@ -11,8 +11,8 @@ model takes the same steps; there, nothing is ever in the way.
 4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
 5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
 
-`assign` cuts the layers in every step. A young part never leaves: a model that needs its memory waits, so that no worse victim is
-chosen instead.
+`assign` cuts the layers in every step, but the ranges that the disks already hold win unless a new cut makes conversations longer. A
+young part never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from meshd.election.assign import Decision, assign, context_of, counts, one_replica, rendezvous
+from meshd.election.assign import Decision, as_before, assign, context_of, counts, fits, one_replica, rendezvous
 from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
 from meshd.election.layout import Layout, ModelPart, RoomModel
@@ -77,10 +77,10 @@ def _tokens(layout: Layout, model: RoomModel, part: ModelPart, settings: Electio
     return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
 
 
-def _priority(model: RoomModel) -> tuple[bool, int, int, int, str]:
+def _priority(model: RoomModel) -> tuple[bool, int, int, bool, int, str]:
     """The most wanted first. Among waiting models, the one served longest ago: none starves."""
     recency = model.used if model.demand >= Demand.WAITING else -model.used
-    return not model.dedicated, -model.demand, recency, model.position, model.digest
+    return not model.dedicated, -model.demand, recency, not model.resuming, model.position, model.digest
 
 
 def _others(layout: Layout, model: RoomModel) -> list[RoomModel]:
@@ -89,6 +89,8 @@ def _others(layout: Layout, model: RoomModel) -> list[RoomModel]:
 
 
 def _cover(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout:
+    if _awaits_others(layout, model):
+        return layout.fixing(model.resuming)
     victims = [[part] for part in _unneeded(layout, model)]
     victims += [layout.movable(other) for other in _others(layout, model) if _yields(other, model)]
     after = _with_replica(layout, model, victims, settings)
@@ -101,13 +103,24 @@ def _cover(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layo
     return after
 
 
+def _awaits_others(layout: Layout, model: RoomModel) -> bool:
+    """Whether the model's nodes are coming back from a power cut, and the disks of those that are here lack some layers."""
+    held = (part.layers for part in layout.parts if part.digest == model.digest)
+    return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
+
+
 def _recut(layout: Layout, model: RoomModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
     """Divide these parts anew, if conversations get longer by the margin. Devices that came one by one took all they could."""
     rest = layout.changed(without=parts)
     if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
         return layout
-    gains = context_in(anew, model, settings) > context_in(layout, model, settings) * (1.0 + settings.margin)
-    return anew if gains else layout
+    return _longer(anew, layout, model, settings)
+
+
+def _longer(anew: Layout, usual: Layout, model: RoomModel, settings: ElectionSettings) -> Layout:
+    """The ``usual`` layout, unless the other makes the model's conversations longer by the margin."""
+    gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
+    return anew if gains else usual
 
 
 def _yields(other: RoomModel, model: RoomModel) -> bool:
@@ -133,13 +146,25 @@ def _replicate(layout: Layout, covered: Iterable[RoomModel], settings: ElectionS
 def _strengthen(layout: Layout, covered: Collection[RoomModel], settings: ElectionSettings) -> Layout:
     """Give the empty devices a part: exclusive ones of their model, covered or not, the others of one that is in use."""
     chosen = {
-        node: max(served, key=lambda m: (m.demand >= Demand.RECENT, rendezvous(node, m.digest))).digest
+        node: max(
+            served, key=lambda m: (m.demand >= Demand.RECENT, node in m.resuming, rendezvous(node, m.digest))
+        ).digest
         for node in layout.free_bytes.keys() - {part.node for part in layout.parts}
         if (served := [model for model in covered if node in model.nodes])
     }
     for model in layout.models:
         if (footprint := model.footprint) is not None:
             nodes = {node for node, digest in chosen.items() if digest == model.digest}
+            devices = _devices(layout, model, footprint, nodes, settings)
+            sizes = Sizes(footprint.spec, footprint.stride)
+            back = {
+                each.node_id: Decision(layers, "resume")
+                for each in devices
+                if each.node_id in nodes & model.resuming
+                and (layers := model.stored.get(each.node_id))
+                and fits(sizes, each, layers, settings)
+            }
+            layout = _adding(layout, model, footprint, back)
             devices = _devices(layout, model, footprint, nodes, settings)
             decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
             layout = _adding(layout, model, footprint, decisions)
@@ -208,8 +233,13 @@ def _filled(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Lay
     # Longer conversations come after the coverage of the models that are wanted as much.
     rivals = [other for other in layout.models if other is not model and other.demand >= model.demand]
     generous = all(other.replicas(layout.parts) for other in rivals)
-    decisions = one_replica(footprint.spec, devices, replace(settings, stride=footprint.stride), generous=generous)
-    return _adding(layout, model, footprint, decisions) if decisions else None
+    cutting = replace(settings, stride=footprint.stride)
+    cuts = (
+        one_replica(footprint.spec, devices, cutting, generous=generous),
+        as_before(footprint.spec, devices, cutting, model.stored, model.resuming),
+    )
+    anew, stored = (_adding(layout, model, footprint, decisions) if decisions else None for decisions in cuts)
+    return _longer(anew, stored, model, settings) if anew and stored else anew or stored
 
 
 def _devices(

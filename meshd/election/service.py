@@ -6,11 +6,8 @@ Owns the timer, hold requests over links, and the translation between adverts an
 
 from __future__ import annotations
 
-import contextlib
-import json
 import random
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 import trio
@@ -26,15 +23,16 @@ from meshd.election.elector import (
     Effect,
     Elector,
     Load,
+    ReplicaState,
     RoomView,
     SendClaim,
     Surroundings,
 )
+from meshd.election.last_range import LastRange
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
-from meshd.identity.state_folder import write_whole
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.routing.overclaim import as_delivered
@@ -65,9 +63,9 @@ class ElectionService:
         settings: ElectionSettings,
         epoch: int,
         pinned: LayerRange | None,
-        resume: LayerRange | None,
+        last: LastRange | None,
         supervisor: EngineSupervisor,
-        remember: Callable[[LayerRange], None],
+        remember: Callable[[LastRange], None],
         worker_bytes: int = 0,
         surroundings: Callable[[], Surroundings] = lambda: ALONE,
     ) -> None:
@@ -83,13 +81,13 @@ class ElectionService:
             now=trio.current_time(),
             epoch=epoch,
             pinned=pinned,
-            resume=resume,
+            resume=last.layers if last else None,
             worker_bytes=worker_bytes,
         )
         self._sleep = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._answers: dict[int, HoldAnswer] = {}
-        self._remembered: LayerRange | None = None
+        self.last = last
         self._changed_range = trio.Event()
         self._shown = "", self.elector.state
         self.claim: Loading | None = None
@@ -214,10 +212,10 @@ class ElectionService:
         self._log.emit(event, text=text, model=self._spec.name, layers=layers.json(), why=why)
 
     def _remember_held(self) -> None:
-        """Persist the held range when it changes. It outlives an engine crash, so the node returns to it."""
+        """Persist the held range when it changes or is given up. It outlives an engine crash, so the node returns to it."""
         held = self.elector.held
-        if held is not None and held != self._remembered:
-            self._remembered = held
+        if held is not None and (last := LastRange(held, self.elector.state is not ReplicaState.LEAVING)) != self.last:
+            self.last = last
             self._changed_range.set()
 
     async def _write_ranges(self) -> None:
@@ -225,8 +223,8 @@ class ElectionService:
         while True:
             await self._changed_range.wait()
             self._changed_range = trio.Event()
-            if self._remembered is not None:
-                await trio.to_thread.run_sync(self._remember, self._remembered)
+            if self.last is not None:
+                await trio.to_thread.run_sync(self._remember, self.last)
 
     async def _ask(self, peer: NodeId, question: Message) -> None:
         try:
@@ -290,26 +288,3 @@ def claim_of(advert: Advert) -> Claim:
         moving=advert.offer.layers is not None,
         progress=0.0 if loading is None or loading.stage == "claimed" else max(loading.progress, 0.001),
     )
-
-
-# --- the last range ---------------------------------------------------------------------------------------------------
-# The range this node held last, so that a reboot takes it again (its weights are on this disk already).
-
-RANGE_FILE: Final = "range.json"
-
-
-def read_last_range(state: Path, digest: str) -> LayerRange | None:
-    """Return the last range held of this model; None if there is none or the file is damaged."""
-    try:
-        document = json.loads((state / RANGE_FILE).read_bytes())
-        if document["digest"] == digest:
-            return LayerRange(*document["layers"])
-    except (OSError, ValueError, KeyError, TypeError):
-        pass
-    return None
-
-
-def write_last_range(state: Path, digest: str, layers: LayerRange) -> None:
-    """Save the range. A failed write only costs an election after the next reboot."""
-    with contextlib.suppress(OSError):
-        write_whole(state / RANGE_FILE, json.dumps({"digest": digest, "layers": layers.json()}).encode())

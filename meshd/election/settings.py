@@ -24,6 +24,7 @@ class ElectionSettings:
     move_every_s: float = 30.0
     cool_down_s: float = 120.0  # after taking a range, before moving for speed
     restart_s: float = 60.0  # after a peer has left on purpose, before moving for anything but a gap
+    resume_s: float = 15.0  # after a restart of all, how long the first nodes wait for the others of their replica
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
     retry_s: float = 15.0  # after a load that failed

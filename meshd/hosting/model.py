@@ -24,8 +24,6 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange
 
-TOKENIZER_MB: Final = 40  # a tokenizer's process without a vocabulary
-TOKEN_BYTES: Final = 800  # what each token of the vocabulary adds (measured: 72 MB in all with 49,152)
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
 _PROGRESS: Final = re.compile(r"([a-z]+) (100|[0-9]{1,2}) %(?: of ([0-9]{1,9}) MB)?")
 
@@ -50,8 +48,7 @@ def footprint_of(local: LocalModel) -> Footprint:
     """What the model takes of a node's memory. The rehearsal model has no processes."""
     if local.folder is None:
         return Footprint(local.spec)
-    tokenizer_bytes = TOKENIZER_MB * MB + TOKEN_BYTES * local.spec.vocab_size
-    return Footprint(local.spec, local.stride, engine_of(local.spec.dtype).runtime_mb * MB, tokenizer_bytes)
+    return Footprint(local.spec, local.stride, engine_of(local.spec.dtype).runtime_mb * MB)
 
 
 def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> LocalModel | None:

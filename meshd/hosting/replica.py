@@ -18,8 +18,9 @@ from meshd.directory import Roster
 from meshd.election.budget import budget_bytes, kv_shares
 from meshd.election.capacity import Sizes
 from meshd.election.elector import Elector, ReplicaState, Surroundings
+from meshd.election.last_range import read_last_range, write_last_range
 from meshd.election.layout import EMPTY, Layout
-from meshd.election.service import ElectionService, read_last_range, write_last_range
+from meshd.election.service import ElectionService
 from meshd.election.settings import ElectionSettings
 from meshd.eventlog import EventLog
 from meshd.hosting.load_stage import LoadingLog, election_settings
@@ -60,8 +61,8 @@ class NodeMemory:
     def size_bytes(self, replica: Replica) -> int:
         """What a replica takes of the budget.
 
-        A further tokenizer may have taken memory that was assigned. Then all parts count for less, so that sizes and free bytes
-        still add up to the budget, and every node plans with the same numbers.
+        A model with a smaller worker or device may have lowered the budget. Then all parts count for less, so that sizes and free
+        bytes still add up to the budget, and every node plans with the same numbers.
         """
         return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
 
@@ -113,6 +114,7 @@ class Replica:
         self.footprint, self.placement = footprint_of(local), placement
         self.election: ElectionService | None = None  # both from `run` on
         self.supervisor: EngineSupervisor | None = None
+        self._last = read_last_range(config.state, local.spec.digest)
         self._layout = EMPTY  # of a room with several models
         self._asked = False
         self._speeds = 0.0, 0.0  # of its last engine: the next plan divides by them
@@ -159,6 +161,12 @@ class Replica:
         return Sizes(spec).tokens(held, self.placement.capacity_mb) < spec.context
 
     @property
+    def interrupted(self) -> bool:
+        """Whether the node's former run ended while it served layers of this model, and it has not given them up since."""
+        lasts = self._last, self.election.last if self.election else self._last
+        return all(last is not None and last.loaded for last in lasts)
+
+    @property
     def may_pull(self) -> bool:
         """Whether missing weights may come from the model's source. A request alone never starts a download."""
         return self._asked or not (self.election is not None and self.election.requested)
@@ -194,7 +202,7 @@ class Replica:
             settings=election_settings(config, self._local),
             epoch=epoch,
             pinned=config.layers,
-            resume=read_last_range(config.state, spec.digest),
+            last=self._last,
             supervisor=self.supervisor,
             remember=partial(write_last_range, config.state, spec.digest),
             worker_bytes=self.footprint.worker_bytes,

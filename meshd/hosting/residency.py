@@ -24,6 +24,7 @@ from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.replica import NodeMemory, Replica
+from meshd.hosting.tokenizers import tokenizers_needed
 from meshd.routing.candidates import missing
 from meshd.vocabulary import Demand, LayerRange, Residence
 
@@ -39,7 +40,7 @@ class _Resident:
 
     host: ModelHost
     replica: Replica
-    listened_at: float
+    found_at: float
     turn: ModelTurn = field(default_factory=ModelTurn)
 
 
@@ -96,7 +97,7 @@ class ResidencyService:
 
     def _listened(self, host: ModelHost) -> bool:
         resident = self._residents.get(host)
-        return resident is not None and self._needed.is_set() and trio.current_time() >= resident.listened_at
+        return resident is not None and self._needed.is_set() and trio.current_time() >= resident.found_at + SETTLE_S
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
@@ -160,7 +161,7 @@ class ResidencyService:
 
     def _tick(self, now: float) -> None:
         self._residents = {
-            host: self._residents.get(host) or _Resident(host, replica, now + SETTLE_S)
+            host: self._residents.get(host) or _Resident(host, replica, now)
             for host in self._hosts
             if (replica := host.serving.replica) is not None
         }
@@ -171,8 +172,17 @@ class ResidencyService:
         self._show(residents, now)
         self._plan(residents, now)
         self._show(residents, now)
+        self._tend_tokenizers(residents, now)
         if not self._in_use(self._roster.directory):
             self._needed = trio.Event()
+
+    def _tend_tokenizers(self, residents: list[_Resident], now: float) -> None:
+        """A request that waits for a load starts its tokenizer meanwhile."""
+        hosts = [resident.host for resident in residents]
+        needed = tokenizers_needed({host.digest: host.usage for host in hosts}, self._outlook.idle, now)
+        for host in hosts:
+            if host.usage.waiting or host.digest not in needed:
+                host.serving.run_tokenizer(wanted=host.digest in needed)
 
     def _waiting(self) -> set[str]:
         """The models that requests wait for, and that can come."""
@@ -230,6 +240,7 @@ class ResidencyService:
         movable = self.shares and replica.movable(now)
         layers, model = replica.assigned if movable else None, self._layout.model(host.digest)
         protected = resident.turn.protects(model.demand if model else usage.demand, now)
+        last = replica.election.last if replica.election else None
         return Residence(
             usage.demand,
             usage.used,
@@ -239,6 +250,8 @@ class ResidencyService:
             size_bytes=self._memory.size_bytes(replica) if layers else 0,
             young=layers is not None and (protected or replica.state in (ReplicaState.LOADING, ReplicaState.MOVING)),
             idle=host.digest in self._outlook.idle and self._listened(host),
+            stored=last.layers if last else None,
+            resuming=replica.interrupted and now < resident.found_at + self._memory.settings.resume_s,
         )
 
 

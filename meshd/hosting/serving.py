@@ -8,7 +8,7 @@ pulled from its source. `reason` explains why a node serves nothing.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
 
@@ -76,6 +76,7 @@ class ServingService:
         self.warnings: tuple[str, ...] = ()
         self.pull: tuple[str, float] | None = None  # the stage and progress of a running pull
         self._found = trio.Event()
+        self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
 
     @property
     def reason(self) -> str:
@@ -106,6 +107,11 @@ class ServingService:
         self.refusal, self.served.local, self.served.text = error.message, None, None
         self.replica = None
         self.served.changed.emit()
+
+    def run_tokenizer(self, *, wanted: bool) -> None:
+        """Start or end the tokenizer's process, unless that is under way. A prompt starts it in any case."""
+        with suppress(trio.WouldBlock):
+            self._order_tokenizer.send_nowait(wanted)
 
     async def found(self) -> LocalModel:
         """Wait until the model is here."""
@@ -142,6 +148,7 @@ class ServingService:
             served = (await self._find()).within(self._config.context)
             self.placement, self.served.local = await place(self._config, served, self.placement), served
             nursery.start_soon(self.integrity.run)
+            nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
             replica = self.replica = Replica(
                 self._roster,
@@ -189,6 +196,11 @@ class ServingService:
             if final:
                 return
             await trio.sleep(RETRY_S)
+
+    async def _obey_tokenizer_orders(self) -> None:
+        async for wanted in self._tokenizer_orders:
+            if isinstance(text := self.served.text, TextEngine):
+                await (text.wake() if wanted else text.rest())
 
     async def _find(self) -> LocalModel:
         source_from = trio.current_time() + NEIGHBOURS_S

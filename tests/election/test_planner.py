@@ -123,10 +123,10 @@ def test_nothing_leaves_for_a_model_that_cannot_fit():
     assert plan(before, S) == before
 
 
-def test_further_processes_are_paid_from_the_weights():
-    one = footprint(100, worker_bytes=330 * MB, tokenizer_bytes=80 * MB)
+def test_further_workers_are_paid_from_the_weights():
+    one = footprint(100, worker_bytes=330 * MB)
     assert budget_bytes(1000, S, [one]) - one.worker_bytes == 800 * MB
-    assert budget_bytes(1000, S, [one, one]) - 2 * one.worker_bytes == (800 - 330 - 80) * MB
+    assert budget_bytes(1000, S, [one, one]) - 2 * one.worker_bytes == (800 - 330) * MB
 
 
 def test_all_that_weights_leave_is_kv_and_models_get_equally_many_tokens():
@@ -193,3 +193,19 @@ def at_rest(layout, rng):
         leaving = set(old) - set(new)  # a node withdraws first, and plans again before it claims
         layout = layout.changed(without=leaving) if leaving else layout.changed(adding=set(new) - set(old))
     raise AssertionError("the room does not come to rest")
+
+
+def ranges(layout):
+    return {part.node: (part.layers.start, part.layers.end) for part in layout.parts}
+
+
+def test_the_ranges_that_disks_hold_win_unless_one_no_longer_fits():
+    stored = {"a": LayerRange(20, 30), "b": LayerRange(0, 7), "c": LayerRange(7, 20)}
+    assert ranges(plan(room([14] * 3, [model(30, stored=stored)]), S)) == {"a": (20, 30), "b": (0, 7), "c": (7, 20)}
+    assert replicas(plan(room([14, 14, 10], [model(30, stored=stored)]), S)) == [1]
+
+
+def test_nodes_that_come_back_wait_for_the_rest_of_their_replica():
+    two = model(30, stored={"a": LayerRange(0, 10), "b": LayerRange(10, 20)})
+    assert not plan(room([16] * 2, [model(4), replace(two, resuming=frozenset("ab"))]), S).parts
+    assert replicas(plan(room([16] * 2, [two]), S)) == [1]

@@ -248,7 +248,7 @@ def _offers(names):
             layout=noise[44:60],
             layers=layers,
             loading=None,
-            residence=Residence(Demand.BUSY, 900 + number, None, True, layers, int(noise[:8], 16)),
+            residence=Residence(Demand.BUSY, 900 + number, None, True, layers, int(noise[:8], 16), stored=layers),
             own_capability=Capability("cpu", 16000, 1.5 + number, 20.25 + number),
             own_entry=True,
         )

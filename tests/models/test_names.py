@@ -10,7 +10,7 @@ import pytest
 
 from meshd.cli import run
 from meshd.directory import Directory
-from meshd.election import service
+from meshd.election.last_range import LastRange, write_last_range
 from meshd.errors import ModelNotFound, UsageError
 from meshd.identity.state_folder import ADDRESS_FILE, StateFolder
 from meshd.models.names import find_model
@@ -89,7 +89,7 @@ def test_removing_a_model_that_is_served_warns(
 ) -> None:
     state = tmp_path / "state"
     spec = store.get(f"My-Model{dtype}").spec
-    service.write_last_range(state, spec.digest, spec.whole)
+    write_last_range(state, spec.digest, LastRange(spec.whole))
     with StateFolder(state):
         assert run(["rm", "My-Model", "--state-dir", str(state)]) == 0
     said = capsys.readouterr()
@@ -102,7 +102,7 @@ def test_a_node_that_answers_is_asked_what_it_serves(
     tmp_path: Path, store: ModelStore, capsys: pytest.CaptureFixture[str], serves: bool
 ) -> None:
     state, spec = tmp_path / "state", store.get("My-Model").spec
-    service.write_last_range(state, spec.digest, spec.whole)
+    write_last_range(state, spec.digest, LastRange(spec.whole))
     own = member(N1, "n1", (0, 1), model=spec.name, digest=spec.digest)
     with StateFolder(state), served(Rig(spec=spec, directory=Directory(N1).replace([own])) if serves else Rig()) as url:
         (state / ADDRESS_FILE).write_text(f"{os.getpid()} 1 {url.removeprefix('http://')}")

@@ -82,8 +82,12 @@ async def test_a_model_in_steady_use_stays_while_two_others_alternate(script):
 
 @story
 async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(script):
-    """Its tokenizer leaves 45 MB of 80 for weights, so every device is overdrawn until the trial model has left."""
-    with mock.patch("meshd.hosting.replica.footprint_of", lambda local: Footprint(local.spec, 1, MB, 35 * MB)):
+    """Its smaller worker lowers the budget, so every device is overdrawn until the trial model has left."""
+
+    def footprint_of(local):
+        return Footprint(local.spec, 1, 36 * MB if local.spec.num_layers == 7 else MB)
+
+    with mock.patch("meshd.hosting.replica.footprint_of", footprint_of):
         devices = [script.add(100, models=(7,)) for _ in range(3)]
         await script.until(lambda: script.room.replicas(7) == 3)
         await script.answered(devices[0], 7)
@@ -126,3 +130,32 @@ async def test_devices_that_come_one_by_one_end_with_the_cut_for_the_longest_con
     await script.until(lambda: script.room.replicas(30))
     await script.answered(devices[0], 30)
     assert all(device.engine.info.kv_tokens >= device.engine.info.spec.context for device in devices)
+
+
+@pytest.mark.parametrize("late_s", [0.0, 8.0])
+def test_after_a_power_cut_every_device_takes_the_layers_that_its_disk_has(late_s):
+    """The model named first would take the memory, and two devices would cover the other without the third."""
+
+    async def play(script):
+        devices = [script.add(capacity, models=(A, B)) for capacity in (80, 80, 80)]
+        await script.until(lambda: script.room.replicas(A), 30.0)
+        await script.answered(devices[0], B)
+        await trio.sleep(5.0)
+        before = held(devices)
+        for device in devices:
+            script.room.lost(device)
+            await device.kill()
+        since = len(script.room.changes)
+        for device, wait_s in zip(devices, (0.0, late_s, 0.0), strict=True):
+            script._start(device)
+            await trio.sleep(wait_s)
+        await script.until(lambda: script.room.replicas(B), 30.0)
+        await trio.sleep(20.0)
+        assert held(devices) == before
+        assert [event["ev"] for _, _, event in script.room.changes[since:]] == ["load"] * len(before)
+
+    def held(devices):
+        hosts = [(device.name, host) for device in devices for host in device.daemon.hosts]
+        return {(name, host.name, layers) for name, host in hosts if (layers := host.served.stage.layers)}
+
+    story(play)()

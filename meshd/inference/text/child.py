@@ -75,6 +75,17 @@ class TextChild:
                 answer = await self._answer(request, limit_s)
         return _expect(answer, shape)
 
+    async def start(self) -> None:
+        """Start the child ahead of a call."""
+        async with self._lock:
+            await self._running()
+
+    async def stop(self) -> None:
+        """End the child after the calls that wait. The next call starts a new one."""
+        async with self._lock:
+            if self._child is not None:
+                await self._child.aclose()
+
     async def aclose(self) -> None:
         """Stop the child; idempotent."""
         self._closed = True

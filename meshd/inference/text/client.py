@@ -10,13 +10,14 @@ calls wait, ModelRefused from `start`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import trio
 
-from meshd.errors import CallerError, EngineFailed, GrammarFailed
+from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import Overtaxed, TextChild
 from meshd.inference.text.grammar import AnswerGrammar
@@ -127,6 +128,15 @@ class TextEngine:
         if len(ids) <= _INLINE_IDS:
             return self._table.decode(ids, markup=markup)
         return await trio.to_thread.run_sync(lambda: self._table.decode(ids, markup=markup))
+
+    async def wake(self) -> None:
+        """Start the worker ahead of a prompt. If that fails, the prompt tries again and gets the error."""
+        with suppress(EngineFailed, ModelRefused):
+            await self._prompts.start()
+
+    async def rest(self) -> None:
+        """End the worker until the next prompt. Running answers do not need it."""
+        await self._prompts.stop()
 
     async def aclose(self) -> None:
         """Stop the processes; idempotent."""
