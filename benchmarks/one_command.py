@@ -3,7 +3,8 @@
 Needs root. The devices are network namespaces with state folders of their own, joined by invites as the README does. They share
 this checkout's installation (`first_run` measures installing) and have no internet. ``ONE_COMMAND_MODELS`` names the GGUF files
 and checkpoint folders to run, separated by colons; each is given to one device only. The reference is the same command on a lone
-device that holds the whole model.
+device that holds the whole model. For a shorter run, ``ONE_COMMAND_ALONE=0`` leaves the reference out, and ``ONE_COMMAND_TOKENS``
+sets the length of the answers that are compared.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from tests.rooms import streamed, until
 QUESTION = "What is the capital of France?"
 SMALL, LARGE = 0.7, 2.0  # a device's capacity, in sizes of the model
 PATIENCE_S = 900.0
+ALONE = os.environ.get("ONE_COMMAND_ALONE") != "0"
+TOKENS = int(os.environ.get("ONE_COMMAND_TOKENS", "48"))
 
 
 class Device:
@@ -97,7 +100,7 @@ def first_answer_s(device: Device, model: Path) -> float:
 def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
     n1, n2, n3, n4, alone = devices
     recorder, about = Recorder("one_command"), {"model": model.name, "size_mb": size_mb}
-    alone_s = first_answer_s(alone, model)
+    alone_s = first_answer_s(alone, model) if ALONE else None
     alone.kill()
 
     n1.meshd("run", "hash:1,layer_mb=1")  # stands in for the README's trial model
@@ -105,7 +108,7 @@ def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
     n1.invite(n3)
     room_s = first_answer_s(n2, model)
     fetched = [n1.stored_share(), n3.stored_share()]
-    recorder.row(**about, lane="one run", room_s=room_s, to_alone=room_s / alone_s, fetched=fetched)
+    recorder.row(**about, lane="one run", room_s=room_s, to_alone=alone_s and room_s / alone_s, fetched=fetched)
 
     def listed(client: Client) -> dict:
         return client.get("/mesh/models")["models"][-1]
@@ -115,7 +118,7 @@ def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
     with n1.client() as client:
         until(lambda: listed(client)["replicas"] >= 2, "two replicas", PATIENCE_S)
         replica_s, name = time.monotonic() - began, listed(client)["name"]
-        ask = {"model": name, "max_tokens": 48, "prompt": "Once upon a time"}
+        ask = {"model": name, "max_tokens": TOKENS, "prompt": "Once upon a time"}
         calm = streamed(client, **ask)
         others = {device.name: device for device in (n2, n3, n4)}
         struck = streamed(client, **ask, route=["n4"], strike=lambda names: others[names[0]].kill(), hops=(0,), after=4)
@@ -125,12 +128,15 @@ def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
 
     for device in (n1, n2, n3):
         device.kill()
+    before = [n1.stored_share(), n3.stored_share()]
     began = time.monotonic()
     for device in (n1, n2, n3):
         device.boot()
     with n3.client() as client:
         assert streamed(client, **ask).tokens == calm.tokens
-    recorder.row(**about, lane="all killed and started", answer_s=time.monotonic() - began)
+    answer_s = time.monotonic() - began
+    fetched = [round(device.stored_share() - share, 2) for device, share in zip((n1, n3), before, strict=True)]
+    recorder.row(**about, lane="all killed and started", answer_s=answer_s, fetched=fetched)
 
 
 if __name__ == "__main__":
