@@ -337,16 +337,22 @@ class Advert:
     @property
     def offer(self) -> Offer:
         """The offer in focus: by default the first, which is the only one that released nodes read."""
-        return self.offers[self.focus] if self.offers else NO_OFFER
+        return self.offers[self.focus] if self.focus < len(self.offers) else NO_OFFER
 
     def focused(self, digest: str) -> Advert:
-        """The advert as the services of one model read it; unchanged if the node does not offer that model."""
-        for at, offer in enumerate(self.offers):
-            if offer.digest == digest and at != self.focus:
-                return replace(
-                    self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry
-                )
-        return self
+        """The advert as the services of one model read it: `NO_OFFER` if the node lacks that model. "" means its first."""
+        digests = [offer.digest for offer in self.offers]
+        at = 0 if not digest else digests.index(digest) if digest in digests else len(digests)
+        if at == self.focus:
+            return self
+        if at == len(digests) or len(digests) == 1:
+            return replace(self, focus=at)
+        offer = self.offers[at]
+        return replace(self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry)
+
+    def may_hold(self, digest: str) -> bool:
+        """Whether the offer in focus is of that model, or the node has none yet and may adopt it."""
+        return not self.offers or self.offer.digest == digest
 
 
 @dataclass(frozen=True, slots=True)

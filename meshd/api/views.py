@@ -253,7 +253,7 @@ def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
     """Alive and of this model, or of none yet: an entry without layers is a node of the room too."""
     alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
-    return alive and member.advert.offer.digest in ("", digest)
+    return alive and member.advert.may_hold(digest)
 
 
 def _why_not_admitted(member: Member) -> str:
@@ -386,12 +386,13 @@ def _rounded(value: float | None, digits: int) -> float | None:
 
 
 def members_of(models: Sequence[ApiModel], digest: str = "") -> Directory:
-    """The room with every member focused on the model ``digest``, or without one on its own first model."""
+    """The room with every member focused on the model ``digest``, or on its own first model if it lacks that one."""
     seen = {spec.digest: model.directory() for model in models if (spec := model.spec())}
     directory = models[0].directory()
 
     def focused(member: Member) -> Member:
-        meant = digest or next((offer.digest for offer in member.advert.offers), "")
+        offered = [offer.digest for offer in member.advert.offers]
+        meant = digest if digest in offered else next(iter(offered), "")
         return (seen.get(meant, directory).get(member.node_id) or member).focused(meant)
 
     return directory.replace(map(focused, directory.members.values()))

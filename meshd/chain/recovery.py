@@ -385,7 +385,7 @@ def undecided(directory: Directory, spec: ModelSpec) -> bool:
     return any(
         member.advert.offer.layers is None
         and member.advert.offer.loading is None
-        and member.advert.offer.digest in ("", spec.digest)
+        and member.advert.may_hold(spec.digest)
         and member.advert.capability.capacity_mb > layer_mb
         and member.state is NodeStatus.ALIVE
         and member.incompatible is None

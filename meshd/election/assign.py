@@ -124,7 +124,7 @@ def participants(adverts: Iterable[Advert], digest: str) -> list[Participant]:
     return [
         replace(Participant.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
         for a in adverts
-        if a.offer.digest in ("", digest) and not a.draining
+        if a.may_hold(digest) and not a.draining
     ]
 
 

@@ -84,9 +84,7 @@ class ViewHistory:
         was = self.mine is not None, self.shares
         self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
         self._adverts = {
-            a.node_id: a
-            for a in view.adverts
-            if a.node_id != self._me and (not a.offers or a.offer.digest in ("", self._digest)) and not a.draining
+            a.node_id: a for a in view.adverts if a.node_id != self._me and a.may_hold(self._digest) and not a.draining
         }
         self._admitted, self.suspects = view.admitted, view.suspects
         free = [key for key, a in self._adverts.items() if is_exclusive(a) and a.offer.assigned is None]
