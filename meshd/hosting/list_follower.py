@@ -15,12 +15,15 @@ import trio
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.assign import smallest_layer_mb
+from meshd.election.settings import ElectionSettings
 from meshd.errors import CallerError, MeshdError, ModelNotFound
 from meshd.eventlog import EventLog
 from meshd.hosting.engine_supply import EngineSupply
+from meshd.hosting.expected_context import ExpectedContexts
 from meshd.hosting.host import DRAIN_S, ModelHost
 from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.load_stage import election_settings
+from meshd.hosting.model import footprint_of
 from meshd.hosting.serving import rooms_digest
 from meshd.hosting.stock import Stock
 from meshd.room_list.messages import (
@@ -63,6 +66,9 @@ class ListFollower:
         self._roster, self._log, self._nursery, self._config = roster, log, nursery, config
         self._hosts, self._room, self._table, self._stock, self._fetcher = hosts, room, room.table, stock, fetcher
         self._engines = engines
+        self._expected = ExpectedContexts(
+            ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
+        )
         self.pulls: Callable[[], tuple[PullState, ...]] = tuple
         self._busy: set[str] = set()  # names whose files or host are being changed
         self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
@@ -96,12 +102,13 @@ class ListFollower:
                 if files is not None and folder.name != f"m-{files}" and not host.closing:
                     self._begin(host.name, self._hosts.renew, host)
         self._follow()
+        self._expect_contexts()
         self.report()
 
     def report(self) -> None:
         """Bring up to date what this node says of itself."""
         pulled = self.pulled() if self._config.follows_room else ()
-        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled))
+        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, self._expected.tokens))
 
     def pulled(self) -> tuple[KnownModel, ...]:
         """The models that the store has whole, and is not about to delete."""
@@ -159,6 +166,20 @@ class ListFollower:
             await self._stock.refresh()
         finally:
             self._doomed.pop(known.name, None)
+
+    def _expect_contexts(self) -> None:
+        """Plan the pulled models on the nodes that would take them: this one, and those without models of their own."""
+        served = {host.digest: host for host in self._hosts if host.digest}
+        pulled = [each.within(self._config.context) for each in self._stock.models if each.spec.digest not in served]
+        loaded = [host.serving.replica for host in served.values() if not (host.residence and host.residence.idle)]
+        capacities_mb = [
+            member.advert.capability.capacity_mb
+            for member, report in self._room.reports()
+            if member.node_id == self._roster.self_id
+            or (report and not member.advert.draining and all(offer.private for offer in member.advert.offers))
+        ]
+        footprints = [replica.footprint for replica in loaded if replica]
+        self._expected.look(list(map(footprint_of, pulled)), footprints, capacities_mb)
 
     def _named(self, name: str) -> ModelHost | None:
         return next((host for host in self._hosts if host.name == name), None)

@@ -62,6 +62,11 @@ class Stock:
             return True
         return False
 
+    @property
+    def models(self) -> list[LocalModel]:
+        """The models that ``whole`` describes."""
+        return list(self._shown.whole.values())[:MAX_LISTED]
+
     def has(self, name: str, files: str) -> bool:
         """Whether a name means these files here."""
         return self._shown.digests.get(name) == files

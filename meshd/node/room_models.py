@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
+from msgspec import structs
 
 from meshd.api import views
 from meshd.chain.context import advertised_context
@@ -54,7 +55,13 @@ class RoomModels:
     async def known(self) -> Sequence[KnownModel]:
         await self._follower.look()
         listed, offered = {record.model.name for record in self._room.table.listed()}, self._editor.offered()
-        return [known for name, known in self._editor.known().items() if name in listed or name not in offered]
+        known = [each for name, each in self._editor.known().items() if name in listed or name not in offered]
+        return [structs.replace(each, context=self._expected_context(each)) for each in known]
+
+    def _expected_context(self, known: KnownModel) -> int:
+        """What a node that has a model's files expects the room to hold of it, else the model's own context."""
+        said = (report.contexts.get(known.digest) for _, report in self._room.reports() if report)
+        return min(filter(None, said), default=known.context)
 
     def rows(self) -> list[dict[str, Any]]:
         """The models of ``GET /mesh/models``: the list, then what is on its way onto it."""
@@ -73,7 +80,8 @@ class RoomModels:
         if host and (spec := host.served.spec):
             context = host.chain.context_length(spec)
         else:
-            context = advertised_context(self._node.directory(), known.digest, known.num_layers) or known.context
+            context = advertised_context(self._node.directory(), known.digest, known.num_layers)
+            context = context or self._expected_context(known)
         return {
             "name": known.name,
             "digest": known.digest,

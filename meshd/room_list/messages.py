@@ -101,12 +101,14 @@ class NodeReport(Struct, frozen=True):
     """What a node says of itself. Nobody passes it on. ``serial`` orders the reports of one run.
 
     ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
+    ``contexts``: the context that the room would give those of them that it does not serve, by digest.
     """
 
     serial: Count = 0
     troubles: Annotated[dict[_Name, _Reason], Meta(max_length=MAX_LISTED)] = {}
     pulls: Annotated[tuple[PullState, ...], Meta(max_length=MAX_PULLS)] = ()
     pulled: Annotated[tuple[KnownModel, ...], Meta(max_length=MAX_LISTED)] = ()
+    contexts: Annotated[dict[_Digest, Size], Meta(max_length=MAX_LISTED)] = {}
 
 
 ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]

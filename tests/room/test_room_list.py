@@ -1,10 +1,13 @@
 """The room's list with real daemons and a real file, through `meshd run` and Ollama's routes."""
 
 import json
+from contextlib import suppress
+from pathlib import Path
 
 import httpx
 import pytest
 
+from meshd import system
 from meshd.cli.local_room import LocalRoom
 from meshd.models.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
@@ -96,3 +99,26 @@ def test_what_is_pulled_is_visible_loads_on_demand_and_is_copied_and_deleted_as_
         until(lambda: not any(list(node.home.glob("models/m-*")) for node in (n1, n2)), "the files are deleted")
         assert tags(n1) == []
         assert [noise(room, name) for name in room.nodes] == ["", ""]
+
+
+@pytest.mark.soak
+def test_a_pulled_model_announces_what_the_room_holds_and_an_idle_one_keeps_no_tokenizer(tmp_path):
+    def contexts():
+        return {row["id"]: row["context_length"] for row in httpx.get(f"{n1.url}/v1/models").json()["data"]}
+
+    def tokenizers():
+        children = [Path(f"/proc/{pid}/cmdline") for pid in system.descendants(n1.process.pid)]
+        with suppress(OSError):  # one has just ended
+            return sum("text.worker" in child.read_text() for child in children)
+
+    with LocalRoom("", common=["--threads", "1", "--capacity-mb", "4", "--offline"]) as room:
+        n1 = room.add("n1")
+        for seed, name in enumerate(("poet", "lawyer")):
+            on(n1, "pull", exported(tmp_path / name, seed), "--name", name)
+        until(lambda: len(contexts()) == 2 and max(contexts().values()) < 4096, "both are planned")
+        expected = contexts()
+        for name in ("poet", "lawyer", "poet"):
+            body = {"model": name, "prompt": "the", "max_tokens": 2}
+            httpx.post(f"{n1.url}/v1/completions", json=body, timeout=PATIENCE_S).raise_for_status()
+            assert contexts()[name] == expected[name]
+            until(lambda: tokenizers() == 1, "the other model's tokenizer has ended")

@@ -1,0 +1,27 @@
+"""The context of a model that is only pulled."""
+
+from dataclasses import replace
+
+from meshd.election import forecast
+from meshd.election.budget import Footprint
+from meshd.election.settings import ElectionSettings
+from meshd.hosting.expected_context import ExpectedContexts
+from tests.election.specs import spec
+
+S = ElectionSettings()
+LONG = Footprint(replace(spec(), context=1_000_000))
+OTHER = Footprint(replace(spec(), name="other", digest="other"))
+
+
+def test_it_follows_the_room_and_the_models_that_stay_loaded():
+    expected = ExpectedContexts(S)
+
+    def tokens(loaded, *capacities_mb):
+        expected.look([LONG], loaded, capacities_mb)
+        return expected.tokens.get(LONG.spec.digest)
+
+    assert tokens([], 250, 250) == forecast.plan(LONG.spec, [250, 250], S).context < LONG.spec.context
+    assert tokens([OTHER], 1000) < tokens([], 1000)
+    assert tokens([], 10) is None
+    expected.look([], [], [1000])
+    assert not expected.tokens
