@@ -1,16 +1,18 @@
 """A node's real memory (PSS) at its peak, against ``--capacity-mb``, while more is asked of it than its KV budget holds.
 
 Two nodes hold all of SmolLM2-135M, so each also keeps copies of the other's sessions. They get a prompt of 0.95 of the announced
-context, then parallel streams that together need three times the context, one of them under a grammar. Every stream must give the
+context, then parallel streams that together need three times the context, beside requests with a grammar. Every stream must give the
 tokens that it gives alone. ``overhead_mb`` is the peak of the larger node beyond its capacity. The two nodes share libraries and
-mapped weights, so those count in full here.
+mapped weights, so those count in full here. ``peaks_mb`` has each kind of process's peak without those files.
 
 ``MEMORY_KIND`` is a GGUF quantisation (default Q8_0) or ``torch``. ``MEMORY_KV_MB`` lists what the capacities leave for KV.
 """
 
+import contextlib
 import os
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -27,6 +29,7 @@ KIND = os.environ.get("MEMORY_KIND", "Q8_0")
 KV_MB = [int(text) for text in os.environ.get("MEMORY_KV_MB", "25,70,160").split(",")]
 STREAMS = 8
 ANSWER_TOKENS = 300  # more than a session reserves at first, so every one must grow
+GUIDED = 8  # requests with a grammar, so that each node is likely to be the exit of one
 SAMPLE_S = 0.05
 
 
@@ -47,11 +50,13 @@ def measure(recorder, spec, store, kv_mb):
     with LocalRoom(spec.name, store=store, common=flags) as room:
         pids = [room.add(name).process.pid for name in ("n1", "n2")]
         room.wait(replicas=2, timeout_s=300)
-        idle_mb, peaks, done = max(map(node_mb, pids)), [], threading.Event()
+        idle_mb, peaks, parts, done = max(map(node_mb, pids)), [], Counter(), threading.Event()
 
         def watch():
             while not done.wait(SAMPLE_S):
                 peaks.append(max(map(node_mb, pids)))
+                for member in (each for pid in pids for each in (pid, *system.descendants(pid))):
+                    parts[module_of(member)] = max(parts[module_of(member)], own_mb(member))
 
         began = time.monotonic()
         with ThreadPoolExecutor(1) as watcher:
@@ -68,6 +73,7 @@ def measure(recorder, spec, store, kv_mb):
         idle_mb=idle_mb,
         peak_mb=max(peaks),
         overhead_mb=max(peaks) - capacity_mb,
+        peaks_mb=dict(+parts),
         seconds=time.monotonic() - began,
         **facts,
     )
@@ -94,7 +100,7 @@ def load(room):
     bodies = [body(seed, max(16, 3 * context // STREAMS - ANSWER_TOKENS), ANSWER_TOKENS) for seed in range(2)]
     with ThreadPoolExecutor(STREAMS + 1) as clients, room.client("n1", timeout_s=3600) as client:
         guided = {"model": room.model, "prompt": "Yes or no?", "guided_choice": ["yes", "no"]}
-        grammar = clients.submit(client.post, "/v1/completions", guided)
+        grammar = clients.submit(lambda: [client.post("/v1/completions", guided) for _ in range(GUIDED)])
         together = list(clients.map(ask, bodies * (STREAMS // 2)))
         grammar.result()
     alone = [ask(each)["tokens"] for each in bodies] * (STREAMS // 2)
@@ -105,6 +111,19 @@ def load(room):
         "crowd_tokens": sum(answer["usage"]["total_tokens"] for answer in together),
         "moved_or_waited": sum(bool(answer["recoveries"]) for answer in together),
     }
+
+
+def module_of(pid):
+    with contextlib.suppress(OSError, ValueError):
+        words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+        return words[words.index("-m") + 1]
+    return "ended"
+
+
+def own_mb(pid):
+    with contextlib.suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) // 1024
+    return 0
 
 
 def node_mb(pid):

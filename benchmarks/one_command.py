@@ -3,8 +3,8 @@
 Needs root. The devices are network namespaces with state folders of their own, joined by invites as the README does. They share
 this checkout's installation (`first_run` measures installing) and have no internet. ``ONE_COMMAND_MODELS`` names the GGUF files
 and checkpoint folders to run, separated by colons; each is given to one device only. The reference is the same command on a lone
-device that holds the whole model. For a shorter run, ``ONE_COMMAND_ALONE=0`` leaves the reference out, and ``ONE_COMMAND_TOKENS``
-sets the length of the answers that are compared.
+device that holds the whole model. For a shorter run, ``ONE_COMMAND_LANES`` names some of ``alone,replica,restart``, and
+``ONE_COMMAND_TOKENS`` sets the length of the answers that are compared.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.rooms import streamed, until
 QUESTION = "What is the capital of France?"
 SMALL, LARGE = 0.7, 2.0  # a device's capacity, in sizes of the model
 PATIENCE_S = 900.0
-ALONE = os.environ.get("ONE_COMMAND_ALONE") != "0"
+LANES = os.environ.get("ONE_COMMAND_LANES", "alone,replica,restart").split(",")
 TOKENS = int(os.environ.get("ONE_COMMAND_TOKENS", "48"))
 
 
@@ -100,7 +100,7 @@ def first_answer_s(device: Device, model: Path) -> float:
 def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
     n1, n2, n3, n4, alone = devices
     recorder, about = Recorder("one_command"), {"model": model.name, "size_mb": size_mb}
-    alone_s = first_answer_s(alone, model) if ALONE else None
+    alone_s = first_answer_s(alone, model) if "alone" in LANES else None
     alone.kill()
 
     n1.meshd("run", "hash:1,layer_mb=1")  # stands in for the README's trial model
@@ -110,33 +110,45 @@ def measure(model: Path, size_mb: int, devices: list[Device]) -> None:
     fetched = [n1.stored_share(), n3.stored_share()]
     recorder.row(**about, lane="one run", room_s=room_s, to_alone=alone_s and room_s / alone_s, fetched=fetched)
 
-    def listed(client: Client) -> dict:
-        return client.get("/mesh/models")["models"][-1]
-
-    began = time.monotonic()
-    n1.invite(n4)
     with n1.client() as client:
-        until(lambda: listed(client)["replicas"] >= 2, "two replicas", PATIENCE_S)
-        replica_s, name = time.monotonic() - began, listed(client)["name"]
-        ask = {"model": name, "max_tokens": TOKENS, "prompt": "Once upon a time"}
-        calm = streamed(client, **ask)
-        others = {device.name: device for device in (n2, n3, n4)}
-        struck = streamed(client, **ask, route=["n4"], strike=lambda names: others[names[0]].kill(), hops=(0,), after=4)
-    assert struck.final["recoveries"], "the kill came after the answer"
-    assert struck.tokens == calm.tokens
-    recorder.row(**about, lane="fourth device and a kill", replica_s=replica_s, same_tokens=len(calm.tokens))
+        ask = {"model": listed(client)["name"], "max_tokens": TOKENS, "prompt": "Once upon a time"}
+        calm = streamed(client, **ask).tokens
+    if "replica" in LANES:
+        replica_s = add_replica_and_kill(n1, n4, ask, calm)
+        recorder.row(**about, lane="fourth device and a kill", replica_s=replica_s, same_tokens=len(calm))
+    if "restart" in LANES:
+        recorder.row(**about, lane="all killed and started", **restart([n1, n2, n3], ask, calm))
 
-    for device in (n1, n2, n3):
-        device.kill()
-    before = [n1.stored_share(), n3.stored_share()]
+
+def listed(client: Client) -> dict:
+    return client.get("/mesh/models")["models"][-1]
+
+
+def add_replica_and_kill(entry: Device, added: Device, ask: dict, calm: list[int]) -> float:
+    """Return how long the second replica took."""
     began = time.monotonic()
-    for device in (n1, n2, n3):
+    entry.invite(added)
+    with entry.client() as client:
+        until(lambda: listed(client)["replicas"] >= 2, "two replicas", PATIENCE_S)
+        replica_s = time.monotonic() - began
+        struck = streamed(client, **ask, route=[added.name], strike=lambda _names: added.kill(), hops=(0,), after=4)
+    assert struck.final["recoveries"], "the kill came after the answer"
+    assert struck.tokens == calm
+    return replica_s
+
+
+def restart(devices: list[Device], ask: dict, calm: list[int]) -> dict:
+    before = [device.stored_share() for device in devices]
+    for device in devices:
+        device.kill()
+    began = time.monotonic()
+    for device in devices:
         device.boot()
-    with n3.client() as client:
-        assert streamed(client, **ask).tokens == calm.tokens
+    with devices[-1].client() as client:
+        assert streamed(client, **ask).tokens == calm
     answer_s = time.monotonic() - began
-    fetched = [round(device.stored_share() - share, 2) for device, share in zip((n1, n3), before, strict=True)]
-    recorder.row(**about, lane="all killed and started", answer_s=answer_s, fetched=fetched)
+    fetched = [round(device.stored_share() - share, 2) for device, share in zip(devices, before, strict=True)]
+    return {"answer_s": answer_s, "fetched": fetched}
 
 
 if __name__ == "__main__":
