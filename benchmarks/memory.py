@@ -1,9 +1,9 @@
 """A node's real memory (PSS) at its peak, against ``--capacity-mb``, while more is asked of it than its KV budget holds.
 
 Two nodes hold all of SmolLM2-135M, so each also keeps copies of the other's sessions. They get a prompt of 0.95 of the announced
-context, then parallel streams that together need three times the context, beside requests with a grammar. Every stream must give the
-tokens that it gives alone. ``overhead_mb`` is the peak of the larger node beyond its capacity. The two nodes share libraries and
-mapped weights, so those count in full here. ``peaks_mb`` has each kind of process's peak without those files.
+context, then parallel streams that together need three times the context, beside requests with a grammar. Every stream must give
+the tokens that it gives alone. ``overhead_mb`` is the peak of the larger node beyond its capacity. The two nodes share libraries
+and mapped weights, so those count in full here. ``peaks_mb`` has each kind of process's peak without those files.
 
 ``MEMORY_KIND`` is a GGUF quantisation (default Q8_0) or ``torch``. ``MEMORY_KV_MB`` lists what the capacities leave for KV.
 """

@@ -1,6 +1,6 @@
 """The range of each model that this node held last. Its weights are on this disk, so taking it again needs no fetch.
 
-The top of the file names the range that was taken last of all. That is the part which released nodes and `mass-equip` read and write.
+The top of the file names the range that was taken last of all. Released nodes and `mass-equip` know only that part.
 """
 
 from __future__ import annotations

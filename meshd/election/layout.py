@@ -41,7 +41,7 @@ class RoomModel:
     ``position`` is its earliest place among a node's models. ``dedicated``: a node serves it that cannot ask for it to be loaded
     again (a released one), so it stays.
 
-    ``stored``: the layers that each node held last. ``resuming``: the nodes that have just started, and served them until they stopped.
+    ``stored``: the layers that each node held last. ``resuming``: the nodes that served them until a restart just now.
     """
 
     digest: str

@@ -11,8 +11,8 @@ model takes the same steps; there, nothing is ever in the way.
 4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
 5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
 
-`assign` cuts the layers in every step, but the ranges that the disks already hold win unless a new cut makes conversations longer. A
-young part never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
+`assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut makes conversations longer.
+A young part never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Which of a node's tokenizer processes run. Pure.
 
-Each takes 70 MB or more, so a model that nobody uses must not keep one. A node keeps that of the model which it used last. Another
-runs only while requests for its model come through this node.
+Each takes 70 MB or more, so a model that nobody uses must not keep one. A node keeps that of the model which it used last.
+Another runs only while requests for its model come through this node.
 """
 
 from __future__ import annotations
