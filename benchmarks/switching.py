@@ -19,7 +19,7 @@ from benchmarks import Recorder
 from meshd.cli.local_room import LocalRoom
 from meshd.client import Client
 
-CAPACITY_MB = os.environ.get("SWITCHING_CAPACITY_MB", "310")
+CAPACITY_MB = os.environ.get("SWITCHING_CAPACITY_MB", "200")
 SWITCHES = 4
 CONTEST_S = 30.0
 SAMPLE_S = 0.1

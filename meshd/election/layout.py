@@ -57,6 +57,12 @@ class RoomModel:
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
 
+    @property
+    def resumed_share(self) -> float:
+        """The share of its layers that were served until a restart just now."""
+        ranges = [layers for node, layers in self.stored.items() if node in self.resuming]
+        return sum(map(bool, counts(ranges, self.num_layers))) / max(self.num_layers, 1) if ranges else 0.0
+
     def replicas(self, parts: Iterable[ModelPart]) -> int:
         """The replicas of its thinnest layer."""
         return min(counts((part.layers for part in parts if part.digest == self.digest), self.num_layers), default=0)

@@ -77,10 +77,10 @@ def _tokens(layout: Layout, model: RoomModel, part: ModelPart, settings: Electio
     return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
 
 
-def _priority(model: RoomModel) -> tuple[bool, int, int, bool, int, str]:
-    """The most wanted first. Among waiting models, the one served longest ago: none starves."""
+def _priority(model: RoomModel) -> tuple[bool, int, int, float, int, str]:
+    """The most wanted first. Among waiting models, the one served longest ago: none starves. After a restart, the loaded."""
     recency = model.used if model.demand >= Demand.WAITING else -model.used
-    return not model.dedicated, -model.demand, recency, not model.resuming, model.position, model.digest
+    return not model.dedicated, -model.demand, recency, -model.resumed_share, model.position, model.digest
 
 
 def _others(layout: Layout, model: RoomModel) -> list[RoomModel]:

@@ -85,17 +85,17 @@ async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(sc
     """Its smaller worker lowers the budget, so every device is overdrawn until the trial model has left."""
 
     def footprint_of(local):
-        return Footprint(local.spec, 1, 36 * MB if local.spec.num_layers == 7 else MB)
+        return Footprint(local.spec, 1, 36 * MB if local.spec.num_layers == 4 else MB)
 
     with mock.patch("meshd.hosting.replica.footprint_of", footprint_of):
-        devices = [script.add(100, models=(7,)) for _ in range(3)]
-        await script.until(lambda: script.room.replicas(7) == 3)
-        await script.answered(devices[0], 7)
+        devices = [script.add(60, models=(4,)) for _ in range(3)]
+        await script.until(lambda: script.room.replicas(4) == 3)
+        await script.answered(devices[0], 4)
         for device in devices:
             await administer(device, "load", model=flag(A))
             list(device.daemon.hosts)[-1].usage.ask()
         await script.until(lambda: script.room.replicas(A), 10.0)
-    assert not script.room.replicas(7)
+    assert not script.room.replicas(4)
 
 
 @story
@@ -134,28 +134,30 @@ async def test_devices_that_come_one_by_one_end_with_the_cut_for_the_longest_con
 
 @pytest.mark.parametrize("late_s", [0.0, 8.0])
 def test_after_a_power_cut_every_device_takes_the_layers_that_its_disk_has(late_s):
-    """The model named first would take the memory, and two devices would cover the other without the third."""
+    """Otherwise the model that is named first would take the memory, and the third device the layers of one that is late."""
+
+    def held(devices):
+        hosts = [(device, host) for device in devices for host in device.daemon.hosts if host.name == f"hash:{B}"]
+        return {device: layers for device, host in hosts if (layers := host.served.stage.layers)}
 
     async def play(script):
-        devices = [script.add(capacity, models=(A, B)) for capacity in (80, 80, 80)]
+        devices = [script.add(80, models=(A, B)) for _ in range(3)]
         await script.until(lambda: script.room.replicas(A), 30.0)
         await script.answered(devices[0], B)
         await trio.sleep(5.0)
         before = held(devices)
+        late, _ = before
         for device in devices:
             script.room.lost(device)
             await device.kill()
         since = len(script.room.changes)
-        for device, wait_s in zip(devices, (0.0, late_s, 0.0), strict=True):
-            script._start(device)
-            await trio.sleep(wait_s)
-        await script.until(lambda: script.room.replicas(B), 30.0)
-        await trio.sleep(20.0)
-        assert held(devices) == before
-        assert [event["ev"] for _, _, event in script.room.changes[since:]] == ["load"] * len(before)
-
-    def held(devices):
-        hosts = [(device.name, host) for device in devices for host in device.daemon.hosts]
-        return {(name, host.name, layers) for name, host in hosts if (layers := host.served.stage.layers)}
+        for device in devices:
+            if device is not late:
+                script._start(device)
+        await trio.sleep(late_s)
+        assert not script.room.changes[since:]
+        script._start(late)
+        await script.until(lambda: script.room.replicas(B), 10.0)
+        assert held(devices).items() >= before.items()
 
     story(play)()
