@@ -20,8 +20,8 @@ from meshd.cli.common import Json, StateDir, bars, console, model_name, state_di
 from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
-from meshd.election.last_range import read_last_range
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, UsageError
+from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.catalog import name_to_pull

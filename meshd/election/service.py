@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -28,7 +29,6 @@ from meshd.election.elector import (
     SendClaim,
     Surroundings,
 )
-from meshd.election.last_range import LastRange
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
@@ -48,6 +48,14 @@ _RESIDENCY_WORDS: Final = {
     "expired": "its keep-alive is over",
     "evicted": "to make room",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class LastRange:
+    """``loaded``: the node has not given the layers up. If it reads that at its start, it was stopped while it served them."""
+
+    layers: LayerRange
+    loaded: bool = True
 
 
 class ElectionService:

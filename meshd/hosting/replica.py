@@ -18,11 +18,11 @@ from meshd.directory import Roster
 from meshd.election.budget import budget_bytes, kv_shares
 from meshd.election.capacity import Sizes
 from meshd.election.elector import Elector, ReplicaState, Surroundings
-from meshd.election.last_range import read_last_range, write_last_range
 from meshd.election.layout import EMPTY, Layout
 from meshd.election.service import ElectionService
 from meshd.election.settings import ElectionSettings
 from meshd.eventlog import EventLog
+from meshd.hosting.last_range import read_last_range, write_last_range
 from meshd.hosting.load_stage import LoadingLog, election_settings
 from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import Placement

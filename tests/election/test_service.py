@@ -14,7 +14,7 @@ import trio.testing
 
 from meshd.directory import Directory, Member
 from meshd.election.messages import HoldAnswer, HoldRequest
-from meshd.election.service import ElectionService, leaving, taking_part
+from meshd.election.service import ElectionService, LastRange, leaving, taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import LinkLost
 from meshd.eventlog import EventLog
@@ -78,8 +78,8 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
         started.append(Mortal(MODEL.spec, layers, generation=generation))
         return started[-1]
 
-    def remember(layers: LayerRange) -> None:
-        written.append(layers)
+    def remember(last: LastRange) -> None:
+        written.append(last.layers)
         waited.append(threading.current_thread() is threading.main_thread())
 
     never = threading.Event()
@@ -105,7 +105,7 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
             settings=ElectionSettings(lane_fraction=0.0, kv_reserve=0.7),
             epoch=1,
             pinned=None,
-            resume=LOW,
+            last=LastRange(LOW, loaded=False),
             supervisor=supervisor,
             remember=remember,
         )
@@ -174,7 +174,7 @@ def test_a_promise_is_judged_by_the_room_as_it_is_when_it_comes() -> None:
             settings=ElectionSettings(),
             epoch=1,
             pinned=None,
-            resume=LOW,
+            last=LastRange(LOW, loaded=False),
             supervisor=supervisor,
             remember=lambda _layers: None,
         )

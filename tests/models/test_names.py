@@ -10,8 +10,9 @@ import pytest
 
 from meshd.cli import run
 from meshd.directory import Directory
-from meshd.election.last_range import LastRange, write_last_range
+from meshd.election.service import LastRange
 from meshd.errors import ModelNotFound, UsageError
+from meshd.hosting.last_range import write_last_range
 from meshd.identity.state_folder import ADDRESS_FILE, StateFolder
 from meshd.models.names import find_model
 from meshd.models.pull import pull

@@ -8,24 +8,16 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from meshd.election.service import LastRange
 from meshd.identity.state_folder import write_whole
 from meshd.vocabulary import LayerRange
 
 RANGE_FILE: Final = "range.json"
 _MOST_MODELS: Final = 64
 _WRITING: Final = threading.Lock()  # each model's election writes from a thread of its own
-
-
-@dataclass(frozen=True, slots=True)
-class LastRange:
-    """``loaded``: the node has not given the layers up. If it reads that at its start, it was stopped while it served them."""
-
-    layers: LayerRange
-    loaded: bool = True
 
 
 def read_last_range(state: Path, digest: str) -> LastRange | None:

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from meshd.election.last_range import RANGE_FILE, LastRange, read_last_range, write_last_range
+from meshd.election.service import LastRange
+from meshd.hosting.last_range import RANGE_FILE, read_last_range, write_last_range
 from meshd.vocabulary import LayerRange
 
 FRONT, BACK = LastRange(LayerRange(0, 4)), LastRange(LayerRange(4, 9), loaded=False)
