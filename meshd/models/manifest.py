@@ -48,6 +48,14 @@ class TensorRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class ProjectorRecord:
+    """The file that turns pictures into the model's rows (`projector.py`). The digest does not cover it."""
+
+    sha256: str
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     """The record of a stored model. ``spec.name`` is the name it was pulled under."""
 
@@ -57,6 +65,7 @@ class Manifest:
     tokenizer_sha256: str
     tensors: Mapping[str, TensorRecord]
     revision: str = ""  # the hub's commit, where the model came from there
+    projector: ProjectorRecord | None = None
     survey: Survey | None = None
 
     @property
@@ -166,6 +175,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             tokenizer_sha256=_text(document["tokenizer_sha256"]),
             tensors={name: _record(name, entry) for name, entry in document["tensors"].items()},
             revision=_text(document.get("revision", "")),
+            projector=_projector(document["projector"]) if "projector" in document else None,
             survey=msgspec.convert(document.get("survey"), Survey | None),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
@@ -218,6 +228,12 @@ def _record(name: str, entry: Mapping[str, Any]) -> TensorRecord:
     if not is_plain_file_name(file) or len(sha256) not in (0, 64):
         raise ValueError(f"tensor {name!r} has a damaged record")
     return TensorRecord(file, _text(entry["dtype"]), tuple(_natural(size) for size in entry["shape"]), sha256)
+
+
+def _projector(entry: Mapping[str, Any]) -> ProjectorRecord:
+    if len(_text(entry["sha256"])) != 64:
+        raise ValueError("the projector has a damaged record")
+    return ProjectorRecord(entry["sha256"], _natural(entry["size_bytes"]))
 
 
 def _text(value: Any) -> str:

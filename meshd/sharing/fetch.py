@@ -21,13 +21,15 @@ import trio
 from msgspec import structs
 
 from meshd.directory import Directory, Member, Roster
-from meshd.errors import BadFrame, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
+from meshd.errors import BadFrame, LinkLost, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
+from meshd.models.incoming_projector import IncomingProjector
 from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.projector import PROJECTOR_FILE
 from meshd.models.qspec import QspecFile
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of
 from meshd.models.spec import dissect
@@ -103,6 +105,30 @@ class Fetcher:
         async with self._one_at_a_time:
             shard, _ = await self._begin_with_theirs(digest, await self._proven(digest, await self._offers(digest)))
             return await trio.to_thread.run_sync(shard.restore_companions, folder)
+
+    async def projector(self, digest: str, folder: Path, progress: Progress) -> None:
+        """Fetch the projector that the manifest in ``folder`` names."""
+        async with self._one_at_a_time:
+            incoming = await trio.to_thread.run_sync(IncomingProjector, self._store, folder)
+            await trio.to_thread.run_sync(self._store.require_room, incoming.lacking_bytes)
+            error: MeshdError = ModelNotFound("no neighbour has the model's projector")
+            for group in _to_ask(self._roster.directory, digest):
+                offers = await self._ask(group, digest)
+                sources = [
+                    PeerSource(node, frozenset({PROJECTOR_FILE}))
+                    for node, offer in offers
+                    if offer.projector == incoming.sha256
+                ]
+                transfer = Transfer(
+                    incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar
+                )
+                try:
+                    return await transfer.run(sources)
+                except LinkLost as lost:
+                    error = lost if sources else error
+                finally:
+                    self.received_bytes += transfer.received_bytes
+            raise error
 
     async def qspec(self, digest: str) -> None:
         """Fetch the qspec of a model that is in the store without one."""

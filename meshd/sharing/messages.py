@@ -53,7 +53,7 @@ class ShareOffer(Payload, frozen=True):
 
     KIND = "manifest"
     BODY = "manifest"
-    SPARSE = ("rehearsal",)
+    SPARSE = ("rehearsal", "projector")
 
     name: str
     dtype: str
@@ -61,6 +61,7 @@ class ShareOffer(Payload, frozen=True):
     files: dict[_Companion, Annotated[int, Meta(ge=0, le=COMPANION_CAP_BYTES)]]
     manifest: bytes
     rehearsal: str = ""
+    projector: str = ""  # the hash of the one that it has
 
     def __post_init__(self) -> None:
         if not is_model_name(self.name) or self.name != stored_name(self.name):

@@ -23,6 +23,7 @@ from meshd.models import backup, repair_log
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
 from meshd.models.digest import hash_tensor
 from meshd.models.manifest import MANIFEST_FILE, format_of
+from meshd.models.projector import PROJECTOR_FILE, as_tensor
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.store import ModelStore, StoredModel
 from meshd.sharing.messages import (
@@ -118,15 +119,21 @@ class ShareServer:
 
     async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
         for index, (name, offset) in enumerate(parts):
+            if name == PROJECTOR_FILE and (record := shelf.model.manifest.projector):
+                await self._give_tensor(
+                    shelf.model, as_tensor(record), record.sha256, offset=offset, stream=stream, index=index
+                )
+                continue
             tensor = shelf.tensors.get(name)
             if tensor is None or name not in shelf.model.manifest.tensors:
                 raise ModelNotFound(f"{shelf.model.name} has no tensor {name[:200]!r} here")
-            await self._give_tensor(shelf.model, tensor, offset, stream, index)
+            sha256 = shelf.model.manifest.tensors[name].sha256
+            await self._give_tensor(shelf.model, tensor, sha256, offset=offset, stream=stream, index=index)
 
     async def _give_tensor(
-        self, model: StoredModel, tensor: TensorInfo, offset: int, stream: Stream, index: int
+        self, model: StoredModel, tensor: TensorInfo, sha256: str, *, offset: int, stream: Stream, index: int
     ) -> None:
-        key, sha256 = (model.spec.digest, tensor.name), model.manifest.tensors[tensor.name].sha256
+        key = model.spec.digest, tensor.name
         if key in self._damaged:
             if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
                 raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the neighbour's disk")
@@ -138,7 +145,8 @@ class ShareServer:
             # A resumed tensor that is refused is asked for again from its beginning.
             if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
                 self._damaged.add(key)
-                await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
+                if tensor.name != PROJECTOR_FILE:  # that one is checked and fetched again with the first layer
+                    await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
             await self._give(stream, index, at, data)
             at += len(data)
 
@@ -172,7 +180,7 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 
 def _offer_of(shelf: _Shelf) -> ShareOffer:
-    path = shelf.model.path
+    path, record = shelf.model.path, shelf.model.manifest.projector
     sizes = {name: (path / name).stat().st_size for name in COMPANIONS if (path / name).is_file()}
     name, _, dtype = shelf.model.name.partition("@")
     return ShareOffer(
@@ -181,4 +189,5 @@ def _offer_of(shelf: _Shelf) -> ShareOffer:
         held=shelf.held,
         files={name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES},
         manifest=read_capped(path / MANIFEST_FILE, JSON_CAP_BYTES),
+        projector=record.sha256 if record and (path / PROJECTOR_FILE).is_file() else "",
     )

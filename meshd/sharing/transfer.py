@@ -25,6 +25,7 @@ from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.links.interface import Links, Stream
+from meshd.models.incoming_projector import IncomingProjector
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.sharing.messages import (
     PART_TENSORS_CAP,
@@ -82,7 +83,7 @@ class Transfer:
 
     def __init__(
         self,
-        shard: IncomingShard | TensorRepair,
+        shard: IncomingShard | TensorRepair | IncomingProjector,
         wanted: Sequence[WantedTensor],
         base: str,
         links: Links,

@@ -1,0 +1,54 @@
+"""Receives a model's projector from neighbours, as `shard.IncomingShard` receives tensors. Blocking.
+
+Errors: ModelRefused for bytes that are not those of the manifest, StoreFull, StateError.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshd import system
+from meshd.errors import ModelRefused
+from meshd.models.files import disk_errors
+from meshd.models.manifest import read_manifest
+from meshd.models.projector import PROJECTOR_FILE, record_of
+from meshd.models.shard import WantedTensor
+from meshd.models.store import ModelStore
+
+
+class IncomingProjector:
+    """The projector of the model in ``folder``. What has come stays on disk, so a transfer resumes."""
+
+    def __init__(self, store: ModelStore, folder: Path) -> None:
+        with disk_errors(folder):
+            self.manifest = read_manifest(folder)
+        if self.manifest.projector is None:
+            raise ModelRefused(f"{self.manifest.spec.name} has no projector")
+        self._record, self._folder = self.manifest.projector, folder
+        self.sha256 = self._record.sha256
+        self._part = store.partial(f"projector {self.sha256}") / PROJECTOR_FILE
+
+    @property
+    def lacking_bytes(self) -> int:
+        """At least one: a file that is complete has not been checked yet."""
+        have = self._part.stat().st_size if self._part.is_file() else 0
+        return max(self._record.size_bytes - have, 1)
+
+    def wanted(self) -> list[WantedTensor]:
+        return [WantedTensor(PROJECTOR_FILE, self._record.size_bytes, self._record.size_bytes - self.lacking_bytes)]
+
+    def write(self, name: str, offset: int, data: bytes) -> bool:
+        """As `IncomingShard.write`. The last bytes install the file."""
+        with disk_errors(self._folder):
+            with self._part.open("ab") as file:
+                file.truncate(offset)
+                file.write(data)
+            if offset + len(data) < self._record.size_bytes:
+                return False
+            if record_of(self._part) != self._record:
+                self._part.unlink()
+                raise ModelRefused(f"{name} came damaged: its SHA-256 is not the manifest's")
+            system.flush(self._part)
+            system.replace(self._part, self._folder / PROJECTOR_FILE)
+            self._part.parent.rmdir()
+        return True
