@@ -254,12 +254,13 @@ class Residence(Struct, frozen=True, array_like=True):
     resuming: bool = False  # the node has just started, and served them when it stopped
 
 
-CAPABILITY_VERSION: Final = 2
+CAPABILITY_VERSION: Final = 3
 """What this node understands. Raise it when peers must treat older nodes differently.
 
 * 0: plain steps.
 * 1: `Offer.guides`.
 * 2: `Offer.follows_turns`.
+* 3: `Offer.takes_pictures`.
 """
 
 
@@ -288,6 +289,7 @@ class Offer:
         False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
     )
     kv_tokens: int = 0  # the longest session that its layers hold; 0: a released node, which does not say
+    projector: str = ""  # the beginning of its hash, while the node encodes pictures with it
 
     @property
     def guides(self) -> bool:
@@ -298,6 +300,11 @@ class Offer:
     def follows_turns(self) -> bool:
         """It computes the earlier answers in a prompt as answers, and caches its own."""
         return self.capability_version >= 2
+
+    @property
+    def takes_pictures(self) -> bool:
+        """Its layers compute the rows of pictures."""
+        return self.capability_version >= 3
 
     @property
     def assigned(self) -> LayerRange | None:

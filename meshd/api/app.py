@@ -22,7 +22,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from meshd.api import chain_api, sse, tensors, tokens, views
 from meshd.api.assets import assets
-from meshd.api.body import EntryModel, announced, not_ready, owner, read_keep_alive
+from meshd.api.body import EntryModel, announced, not_ready, owner, read_keep_alive, sees
 from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
 from meshd.api.connection import RequestPlan, ResponseStyle
@@ -47,6 +47,7 @@ from meshd.api.model_cards import ModelCard, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
+from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
 from meshd.chain.context import advertised_context
@@ -69,6 +70,7 @@ MAX_EVENT_STREAMS = 32
 LOOK_S = 0.25
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
+_CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 _ABSENT = {  # paths that apps try; the nearest route would mislead them
@@ -195,8 +197,9 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
+        with_pictures = path in _CHATS and any(map(sees, self._node.models()))
         return RequestPlan(
-            route.body_bytes,
+            PICTURE_BODY_BYTES if with_pictures else route.body_bytes,
             answer,
             health=route.health or route.needs is Right.ADMIN,
             live=route.live,
@@ -271,7 +274,7 @@ class App:
                 while True:
                     asked, meant = request.later(trio.current_time() - began), self._meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
-                    if (local := self._local(meant)) and (own := owner(local)):
+                    if (local := self._local(meant)) and (own := owner(local, request.tenant)):
                         read, ignored = read_parameters(fields, dialect, own.text.template)
                         named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])
                         async with local.using(keep_s, left_s) if generates else nullcontext():
@@ -443,7 +446,9 @@ class App:
             if (spec := announced(local)) and (card := cards.get(spec.digest)):
                 facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
                 expires = time.time() + max(facts.expires_s, 0.0)
-                cards[spec.digest] = ModelCard(card.hive, card.created, spec, facts.quantisation, template, expires)
+                cards[spec.digest] = ModelCard(
+                    card.hive, card.created, spec, facts.quantisation, template, expires, sees=sees(local)
+                )
         return list(cards.values())
 
     async def _cards(self) -> list[ModelCard]:

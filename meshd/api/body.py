@@ -5,19 +5,21 @@ Pure except for tokenizer calls. All validation happens here, before any hop.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from meshd.api.fields import Fields, checked_text, shown
 from meshd.api.node import ApiModel
-from meshd.api.notes import Notes, is_under_way
+from meshd.api.notes import PICTURE_KINDS, Notes, is_under_way
 from meshd.api.parameters import supported
+from meshd.api.pictures import RequestPictures
 from meshd.api.tools import check_call_count, read_calls, read_tools
 from meshd.api.truncation import cuts, from_cut
 from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
@@ -30,6 +32,8 @@ _CHARS_PER_TOKEN = 8  # twice what usual text has
 _ANSWER_SHARE = 8  # a conversation that may be shortened leaves an eighth of the context to the answer
 ROLES = ("system", "user", "assistant", "developer", "tool")
 
+_Mark = Callable[[Fields, str, Notes | None], str]
+
 
 @dataclass(frozen=True, slots=True)
 class EntryModel:
@@ -37,6 +41,7 @@ class EntryModel:
 
     text: Text
     spec: ModelSpec
+    pictures: RequestPictures = field(default_factory=RequestPictures)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,10 +53,17 @@ class ParsedRequest:
     stream: bool
 
 
-def owner(node: ApiModel) -> EntryModel | None:
+def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
     """This node's tokenizer and model, if it can own requests now."""
     text, spec = node.text(), announced(node)
-    return EntryModel(text, spec) if text is not None and spec is not None else None
+    if text is None or spec is None:
+        return None
+    return EntryModel(text, spec, RequestPictures(node.vision if sees(node) else None, tenant_key(tenant)))
+
+
+def sees(node: ApiModel) -> bool:
+    """Whether the model takes pictures."""
+    return node.vision is not None and node.vision.sees
 
 
 def announced(node: ApiModel) -> ModelSpec | None:
@@ -123,7 +135,7 @@ async def chat_prompt(
 
     ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer has room.
     """
-    messages, context = read_messages(fields.get("messages"), notes), owner.spec.context
+    messages, context = read_messages(fields.get("messages"), notes, owner.pictures), owner.spec.context
     tools = read_tools(fields).tools
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
@@ -156,6 +168,8 @@ async def _prompt(
 ) -> Sequence[int]:
     variables, form = fields.get("chat_template_kwargs") or {}, owner.text.template.tools
     render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
+    if pictures := await owner.pictures.ids(owner.text):
+        render = partial(render, verbatim=pictures)
     # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
     if sum(len(message.get("reasoning_content", "")) for message in messages) > _CHARS_PER_TOKEN * owner.spec.context:
         messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
@@ -178,7 +192,7 @@ def is_continued(fields: Fields) -> bool:
     return False
 
 
-def read_messages(value: object, notes: Notes | None) -> list[Mapping[str, Any]]:
+def read_messages(value: object, notes: Notes | None, pictures: RequestPictures) -> list[Mapping[str, Any]]:
     """Chat messages with their content as plain text. Raises CallerError, also for other parts without ``notes``."""
     if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
         raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
@@ -186,10 +200,16 @@ def read_messages(value: object, notes: Notes | None) -> list[Mapping[str, Any]]
     names: dict[str, str] = {}
     if notes is not None:
         notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
-    return [_message(item, f"messages[{index}]", names, notes) for index, item in enumerate(value)]
+    roles = [item.get("role") if isinstance(item, dict) else None for item in value]
+    # Some agents show a tool's picture in a message of the user, right behind the result.
+    question = len(value) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
+    return [
+        _message(item, f"messages[{at}]", names, notes, partial(pictures.mark, role=str(role), asked=at == question))
+        for at, (item, role) in enumerate(zip(value, roles, strict=True))
+    ]
 
 
-def _message(item: object, param: str, names: dict[str, str], notes: Notes | None) -> Mapping[str, Any]:
+def _message(item: object, param: str, names: dict[str, str], notes: Notes | None, mark: _Mark) -> Mapping[str, Any]:
     """``names`` collects the tool of each call id, for templates that name it beside its result."""
     if not isinstance(item, dict):
         raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
@@ -201,7 +221,7 @@ def _message(item: object, param: str, names: dict[str, str], notes: Notes | Non
     content = item.get("content")
     if content is None and role in ("assistant", "tool"):
         content = ""
-    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content", notes)}
+    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content", notes, mark)}
     reasoning = item.get("reasoning_content") or item.get("reasoning")  # of an earlier answer; some templates repeat it
     if role == "assistant" and isinstance(reasoning, str):
         message["reasoning_content"] = reasoning.encode("utf-8", "replace").decode()
@@ -217,23 +237,29 @@ def _message(item: object, param: str, names: dict[str, str], notes: Notes | Non
     return message
 
 
-def _content(content: object, param: str, notes: Notes | None) -> str:
-    """A string, or a list of parts, each on a line of its own."""
+def _content(content: object, param: str, notes: Notes | None, mark: _Mark) -> str:
+    """A string, or a list of parts, each on a line of its own. A picture adjoins its neighbours, as in llama-server."""
     if not isinstance(content, list):
         return checked_text(content, param)
     texts = []
+    after_text = False
     for index, part in enumerate(content):
         name = f"{param}[{index}]"
         if not isinstance(part, dict):
             raise CallerError(f"{name} must be an object with a type, not {shown(part)}", param=name)
-        if (kind := part.get("type")) in ("text", "input_text", "output_text", "refusal"):
+        kind = part.get("type")
+        texts.append("\n" if after_text and kind not in PICTURE_KINDS else "")
+        after_text = kind not in PICTURE_KINDS
+        if kind in PICTURE_KINDS:
+            texts.append(mark(Fields(part, f"{name}."), name, notes))
+        elif kind in ("text", "input_text", "output_text", "refusal"):
             key = "refusal" if kind == "refusal" else "text"
             texts.append(checked_text(part.get(key), f"{name}.{key}"))
         elif notes is not None:
             texts.append(notes.instead_of(Fields(part, f"{name}.")))
         else:
             raise UnsupportedParameter(f"{name}: only text parts are supported, not {shown(kind)}", param=name)
-    return "\n".join(texts)
+    return "".join(texts)
 
 
 def with_room(max_tokens: int | None, room: int) -> int:

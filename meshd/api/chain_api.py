@@ -5,8 +5,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
+
+import trio
 
 from meshd.api.answer import (
     AnswerStream,
@@ -35,7 +38,7 @@ from meshd.api.parameters import supported
 from meshd.api.sse import SSE_HEADERS, frame
 from meshd.chain.request import GenerationRequest
 from meshd.directory import Directory
-from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, ModelChanged
+from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
 from meshd.vocabulary import NodeId
 
 MAX_HOPS = 64
@@ -70,9 +73,14 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
     whole_s = deadline_s(fields)
     forced = _forced(fields, owner, sampling.temperature)
     pinned = _pinned(fields, node.directory())
+    began = trio.current_time() - asked.waited_s
     source = await _prompt(fields, owner)
     room = room_for(source.ids, owner.spec, source.param)
     _check_forced(forced, max_tokens, room)
+    with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
+        pictures = await owner.pictures.of(source.ids)
+    if waiting.cancelled_caught:
+        raise DeadlineExceeded("the request's deadline came while its pictures were encoded")
     request = GenerationRequest(
         prompt=source.ids,
         max_tokens=with_room(max_tokens, room),
@@ -81,10 +89,13 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
         forced=forced,
         pinned=pinned,
         sticky=node.sticky if kv is None else kv == "sticky",
-        deadline_s=None if whole_s is None else max(0.0, whole_s - asked.waited_s),
+        deadline_s=None
+        if whole_s is None
+        else max(0.0, whole_s - (trio.current_time() - began if pictures else asked.waited_s)),
         tenant=asked.tenant,
         drafts=drafts,
         answers=owner.text.template.turns.answers(source.ids),
+        pictures=pictures,
     )
     return ParsedRequest(request, stops, stream)
 

@@ -89,6 +89,8 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
 
     markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     wanted = _wanted(fields, owner, node, tenant, wish)
+    if pictures := await owner.pictures.of(prompt):
+        wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
     first = wanted.generations[0]
     chat = fields if wanted.n == 1 and first.sticky and first.answers is not None and not is_continued(fields) else None
     stops = () if use.forced else wanted.stops

@@ -33,6 +33,7 @@ class ModelCard:
     expires: float = math.inf  # in Unix seconds
     known: KnownModel | None = None
     held_context: int = 0  # what other nodes say that they hold
+    sees: bool = False  # it takes pictures
 
     @property
     def _context(self) -> int | None:
@@ -84,7 +85,11 @@ class ModelCard:
                 "vocab_size": spec.vocab_size,
             }
         general = {"general.architecture": _FAMILY, "general.basename": self.hive.model}
-        abilities = {"tools": not self.template.fault, "thinking": self.template.thinks}
+        abilities = {
+            "tools": not self.template.fault,
+            "thinking": self.template.thinks,
+            "vision": self.sees or bool(self.known and self.known.sees),
+        }
         return {
             **dict.fromkeys(("modelfile", "parameters", "template"), ""),
             "modified_at": timestamp(self.created),

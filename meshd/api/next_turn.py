@@ -37,4 +37,6 @@ async def history_request(
     if end - Schedule(len(asked.prompt), asked.answers or ()).shared(Schedule(end + 1, answers), same, 1) <= FEW_TOKENS:
         return None
     route = tuple(hop.node_id for hop in report.route)
-    return GenerationRequest(tuple(ids[: end + 1]), 1, pinned=route, tenant=asked.tenant, answers=answers)
+    prompt = tuple(ids[: end + 1])
+    pictures = await owner.pictures.of(prompt)
+    return GenerationRequest(prompt, 1, pinned=route, tenant=asked.tenant, answers=answers, pictures=pictures)

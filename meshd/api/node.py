@@ -16,6 +16,7 @@ from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
+from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
 from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import Health, ModelSpec, NodeId
@@ -71,6 +72,7 @@ class ApiModel(Protocol):
 
     name: str  # "" on a node without a model
     chain: Chain
+    vision: Vision | None
     sticky: bool  # the default of a request's ``kv``
     rng: random.Random  # draws the seeds of requests without one
 

@@ -13,6 +13,8 @@ from meshd.api.fields import Fields, shown
 from meshd.api.message import Headers
 from meshd.errors import CallerError, UnsupportedParameter
 
+PICTURE_KINDS: Final = ("image_url", "input_image", "image")  # of OpenAI's chat, its Responses, and Anthropic
+ORIGIN: Final = "meshd_param"  # in a picture that a dialect has passed on: its place as the client spells it
 _MEDIA: Final = re.compile(r"image|audio|video|file|document")
 _KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
 _MAX_NAMES: Final = 16  # in a header
@@ -21,8 +23,8 @@ _MAX_NAMES: Final = 16  # in a header
 class Notes:
     """Makes the notes of one request, and collects their names for ``X-Mesh-Ignored``.
 
-    A picture is refused unless the conversation is ``under_way``. A first question is about its picture, and has no history to
-    lose.
+    A sound or a file is refused unless the conversation is ``under_way``. A first question is about it, and has no history to
+    lose. Pictures have rules of their own (`pictures.py`).
     """
 
     def __init__(self, *, under_way: bool = False) -> None:
@@ -49,7 +51,7 @@ class Notes:
     def for_kind(self, kind: str, param: str) -> str:
         """The note for a block of this kind at ``param``. Raises UnsupportedParameter."""
         if not self.under_way and _MEDIA.search(kind):
-            raise UnsupportedParameter(f"{param}: only text is supported, not {shown(kind)}", param=param)
+            raise UnsupportedParameter(f"{param}: only text and pictures are supported, not {shown(kind)}", param=param)
         self.name(f"content.{kind}")
         return f"[{kind} left out: this model reads only text]"
 

@@ -9,20 +9,24 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Final
+from functools import cached_property
+from typing import Annotated, Final, Protocol
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
-from meshd.links.codec import Position
+from meshd.errors import CallerError
+from meshd.links.codec import Position, TokenId
 
 FIRST_PICTURE_ID: Final = 1 << 30
+MAX_FILE_BYTES: Final = 32 << 20
+MAX_PICTURE_BYTES: Final = 60 << 20  # of its rows, which fit one message
 MAX_TILE_ROWS: Final = 2048  # with the text before it, a tile fits one step
 MAX_SPANS: Final = 256  # they travel with every step
 
 
-class Span(Struct, frozen=True, array_like=True):
+class PictureSpan(Struct, frozen=True, array_like=True):
     """A tile that every stage must know of. With ``columns``, its rows lie on a grid so wide, and are rotated by their place
     on it (M-RoPE, as in Qwen). If ``joined``, its rows all attend to each other (as in Gemma), so they take one pass."""
 
@@ -36,8 +40,62 @@ class Span(Struct, frozen=True, array_like=True):
         return self.start + self.rows
 
 
-Spans = Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
+Spans = Annotated[tuple[PictureSpan, ...], Meta(max_length=MAX_SPANS)]
 """A prompt's spans, in order."""
+
+
+class PictureLayout(Struct, frozen=True):
+    """How a projector spells one picture: ``ids`` has the model's marks, and zeros where the ``tiles`` are."""
+
+    ids: Annotated[tuple[TokenId, ...], Meta(min_length=1, max_length=1 << 16)]
+    tiles: Annotated[tuple[PictureSpan, ...], Meta(min_length=1, max_length=MAX_SPANS)]
+
+    def __post_init__(self) -> None:
+        edges = [*(edge for tile in self.tiles for edge in (tile.start, tile.end)), len(self.ids)]
+        if edges != sorted(edges):
+            raise ValueError("tiles: they overlap, or lie beyond the ids")
+
+    @property
+    def rows(self) -> int:
+        return sum(tile.rows for tile in self.tiles)
+
+
+@dataclass(frozen=True)
+class Picture:
+    """A caller's file ``data``, as the projector with this hash sees it."""
+
+    projector: str
+    tenant: str
+    sha256: str
+    data: bytes
+    layout: PictureLayout
+
+    @cached_property
+    def ids(self) -> tuple[int, ...]:
+        """What stands for it in a prompt."""
+        ids = list(self.layout.ids)
+        for tile in self.layout.tiles:
+            hashed = hashlib.shake_128(f"{self.projector} {self.sha256} {tile.start}".encode()).digest(4 * tile.rows)
+            words = struct.unpack(f"<{tile.rows}I", hashed)
+            ids[tile.start : tile.end] = (FIRST_PICTURE_ID + word % FIRST_PICTURE_ID for word in words)
+        return tuple(ids)
+
+
+class Vision(Protocol):
+    """A model's eyes, wherever in the room they are. Calls raise CallerError for the picture's faults, and the room's errors."""
+
+    @property
+    def sees(self) -> bool:
+        """Whether the model has a projector."""
+        ...
+
+    async def describe(self, tenant: str, data: bytes) -> Picture:
+        """Read a file and find its layout, which is quick."""
+        ...
+
+    async def rows(self, picture: Picture) -> bytes:
+        """Encode it: float32 rows, tile after tile."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +127,34 @@ class PromptPictures:
         )
 
 
-def picture_ids(key: bytes, n: int) -> list[int]:
-    """The ids of the ``n`` rows of the picture with this hash."""
-    words = struct.unpack(f"<{n}I", hashlib.shake_128(key).digest(4 * n))
-    return [FIRST_PICTURE_ID + word % FIRST_PICTURE_ID for word in words]
+async def place_pictures(
+    prompt: Sequence[int], pictures: Sequence[Picture], encode: Callable[[Picture], Awaitable[bytes]]
+) -> PromptPictures:
+    """Find where each of ``pictures`` is in the prompt, and ``encode`` those that are there."""
+    ids, tiles, spans = tuple(prompt), list[Tile](), list[PictureSpan]()
+    for picture in {each.ids: each for each in pictures}.values():
+        first = picture.layout.tiles[0].start
+        near = (at - first for at, token in enumerate(ids) if token == picture.ids[first])
+        starts = [start for start in near if ids[start : start + len(picture.ids)] == picture.ids]
+        rows = memoryview(await encode(picture) if starts else b"")
+        size = len(rows) // picture.layout.rows
+        for tile in picture.layout.tiles:
+            own, rows = rows[: size * tile.rows], rows[size * tile.rows :]
+            tiles += [Tile(start + tile.start, tile.rows, own) for start in starts]
+            if tile.columns or tile.joined:
+                spans += [structs.replace(tile, start=start + tile.start) for start in starts]
+    if len(spans) > MAX_SPANS:
+        raise CallerError(
+            f"the pictures have {len(spans)} tiles, and at most {MAX_SPANS} are allowed", param="messages"
+        )
+    return PromptPictures(tuple(sorted(tiles, key=_start)), tuple(sorted(spans, key=_start)))
 
 
-def joined_at(spans: Spans, position: int) -> Span | None:
+def _start(part: Tile | PictureSpan) -> int:
+    return part.start
+
+
+def joined_at(spans: Spans, position: int) -> PictureSpan | None:
     """The joined span that has this position."""
     return next((span for span in spans if span.joined and span.start <= position < span.end), None)
 

@@ -23,6 +23,8 @@ class ServedModel:
     claim: Loading | None = None  # layers that the election claimed
     changed: Signal[[]] = field(default_factory=Signal)
     copies: bool = False  # ``--copies``
+    projector: str = ""  # the hash of the projector in the model's folder, once that was checked
+    no_projector: str = ""  # why this node lacks the one that it should have
 
     @property
     def spec(self) -> ModelSpec | None:
@@ -32,6 +34,11 @@ class ServedModel:
     def layout(self) -> str:
         """The format of this node's KV copies; "" while it makes none."""
         return self.engine.info.layout if self.engine and self.copies else ""
+
+    @property
+    def offered_projector(self) -> str:
+        """`Offer.projector`. Its memory counts with the first layer."""
+        return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
 
     def offers(self) -> tuple[Offer, ...]:
         """What the advert shows of this model."""
@@ -57,6 +64,7 @@ class ServedModel:
                 layers=self.stage.layers,
                 generation=info.generation,
                 layout=self.layout,
+                projector=self.offered_projector,
                 kv_tokens=max(1, min(info.kv_tokens, spec.context)),
             ),
         )

@@ -28,6 +28,7 @@ from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.residency import ResidencyService
 from meshd.inference.engine import Engine
+from meshd.inference.pictures import Vision
 from meshd.inference.supervisor import StageState
 from meshd.inference.text.text import Text
 from meshd.node.clones import CloneWatch
@@ -44,6 +45,7 @@ class ModelView:
         self._node, self._host = node, host
         self.name, self.sticky, self.rng = host.name, host.config.kv == "sticky", node.rng
         self.chain: Chain = host.chain
+        self.vision: Vision | None = None
 
     def directory(self) -> Directory:
         return self._host.roster.directory

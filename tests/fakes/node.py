@@ -15,6 +15,7 @@ from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
+from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
 from meshd.vocabulary import ModelSpec
 
@@ -34,6 +35,7 @@ class FakeNode:
     resume: Callable[[], Awaitable[None]]
     pass_on: Forwarder | None = None
     deaf: Callable[[], bool] = lambda: False
+    vision: Vision | None = None
     sticky: bool = True
     rng: random.Random = field(default_factory=random.SystemRandom)
 

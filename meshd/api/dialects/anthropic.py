@@ -10,12 +10,15 @@ from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
     TEMPLATE_FIELDS,
     Translation,
+    content_of,
     continuing,
     copied,
     function_tool,
     invalid,
+    joined_parts,
     mapping,
     objects,
+    part_of,
     plain_text,
     present,
     refuse,
@@ -41,6 +44,7 @@ _ERROR_TYPES: Final = {
 }
 # Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
 _BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
+_ERROR: Final = {"type": "text", "text": "Error:"}
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
 _DELTAS: Final = {
     "text": ("text_delta", "text"),
@@ -107,7 +111,8 @@ def _turn(turn: Fields, notes: Notes) -> list[Json]:
         return [{"role": role, "content": turn.text("content")}]
     if not isinstance(turn.get("content"), list):
         raise invalid(turn, "content", "a string or a list of blocks")
-    texts, thoughts, calls, results = [], [], [], []
+    texts: list[str | Json] = []
+    thoughts, calls, results = [], [], []
     for block in objects(turn, "content"):
         match role, block.get("type"):
             case _, "text":
@@ -118,16 +123,18 @@ def _turn(turn: Fields, notes: Notes) -> list[Json]:
                 calls.append(tool_call(required(block, "id"), required(block, "name"), mapping(block, "input") or {}))
             case "user", "tool_result":
                 notes.under_way = True
-                content = ("Error: " if block.flag("is_error") else "") + plain_text(block, "content", notes, "text")
+                content = content_of(block, "content", notes, "text")
+                if block.flag("is_error"):
+                    content = f"Error: {content}" if isinstance(content, str) else [_ERROR, *content]
                 results.append({"role": "tool", "tool_call_id": required(block, "tool_use_id"), "content": content})
             case _, "thinking" | "redacted_thinking" | "tool_use" | "tool_result":
                 raise unsupported(block, "type", "send text, a user's tool_result, an assistant's thinking or tool_use")
             case _:
-                texts.append(notes.instead_of(block))
+                texts.append(part_of(block, notes))
     if results and not texts:
         return results
     more = present(reasoning_content="".join(thoughts) or None, tool_calls=calls or None)
-    return [*results, {"role": role, "content": "\n\n".join(texts), **more}]
+    return [*results, {"role": role, "content": joined_parts(texts), **more}]
 
 
 def _tool(tool: Fields) -> Json:

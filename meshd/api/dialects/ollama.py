@@ -13,6 +13,7 @@ from meshd.api.dialects.request import (
     copied,
     function_tool,
     invalid,
+    joined_parts,
     mapping,
     objects,
     present,
@@ -25,7 +26,7 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.message import dump_json
-from meshd.api.notes import Notes, is_under_way
+from meshd.api.notes import ORIGIN
 from meshd.api.parameters import MAX_TOKENS
 from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.tools import check_call_count
@@ -63,29 +64,28 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     encoder = LineEncoder(stamp, chat=True)
     functions = [tool.object("function") for tool in objects(fields, "tools")]
     tools = [function_tool(required(each, "name"), each, _parameters(each)) for each in functions]
-    notes = Notes()
     check_call_count(fields.get("messages"))
-    messages = _messages(objects(fields, "messages"), notes)
+    messages = _messages(objects(fields, "messages"))
     body = _settings(fields) | present(messages=messages, tools=tools or None) | continuing(messages)
     body["truncate"] = fields.flag("truncate", default=True)
-    return Translation(body, encoder, _NAMES, notes.names) if messages else encoder.loaded()
+    return Translation(body, encoder, _NAMES) if messages else encoder.loaded()
 
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     """Translate ``POST /api/generate``; one that is ``raw`` or has a ``suffix`` becomes a text completion. Raises CallerError."""
-    refuse(fields, "only text is", "images")
     refuse(fields, "format the prompt yourself and set raw", "template")
     refuse(fields, "send the conversation to /api/chat", "context")
     encoder = LineEncoder(stamp, chat=False)
     body, prompt, suffix = _settings(fields), fields.text("prompt"), fields.text("suffix")
-    if not prompt and not suffix:
+    if not prompt and not suffix and not fields.get("images"):
         return encoder.loaded()
     if suffix or fields.flag("raw"):
         refuse(fields, "leave out raw and suffix, or use /v1/completions", "logprobs")
+        refuse(fields, "a picture needs the chat template, so leave out raw and suffix", "images")
         body.pop("logprobs", None)
         body |= present(prompt=prompt, suffix=suffix or None)
         return Translation({"max_tokens": MAX_TOKENS, **body}, encoder, _NAMES)
-    messages = [*system_message(fields.text("system")), {"role": "user", "content": prompt}]
+    messages = [*system_message(fields.text("system")), {"role": "user", "content": _with_images(fields, prompt)}]
     return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
 
 
@@ -121,16 +121,14 @@ def _settings(fields: Fields) -> Json:
     return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
 
 
-def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
+def _messages(turns: Sequence[Fields]) -> list[Json]:
     """Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool."""
     messages = []
     unanswered: dict[str, str] = {}  # id: tool
     turns = [turn.replaced({"role": turn.text("role").lower()}) for turn in turns]
-    notes.under_way = is_under_way(turns)
     for number, turn in enumerate(turns):
-        role, content = required(turn, "role", "system", "user", "assistant", "tool"), turn.text("content")
-        if turn.get("images"):
-            content = f"{notes.for_kind('image', turn.param('images'))}\n{content}"
+        role = required(turn, "role", "system", "user", "assistant", "tool")
+        content = _with_images(turn, turn.text("content"))
         message = present(role=role, content=content, reasoning_content=turn.text("thinking") or None)
         made = objects(turn, "tool_calls", _MAX_CALLS)
         if calls := [_call(call, f"c{number:04}{at:04}") for at, call in enumerate(made)]:
@@ -143,6 +141,15 @@ def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
             unanswered.pop(message["tool_call_id"], None)
         messages.append(message)
     return messages
+
+
+def _with_images(fields: Fields, text: str) -> str | list[Json]:
+    """Ollama puts a message's pictures before its text."""
+    images, param = fields.get("images") or [], fields.param("images")
+    if not isinstance(images, list) or not all(isinstance(image, str) for image in images):
+        raise invalid(fields, "images", "a list of pictures in base64")
+    parts = [{"type": "image", "source": {"data": image}, ORIGIN: f"{param}[{at}]"} for at, image in enumerate(images)]
+    return joined_parts([*parts, text])
 
 
 def _call(call: Fields, default_id: str) -> Json:

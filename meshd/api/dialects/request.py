@@ -6,13 +6,13 @@ Errors are CallerError and name the field as the client spelled it.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from meshd.api.dialects.reply import Json, ReplyEncoder
 from meshd.api.fields import Fields, shown
-from meshd.api.notes import Notes
+from meshd.api.notes import ORIGIN, PICTURE_KINDS, Notes
 from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
@@ -96,12 +96,40 @@ def plain_text(fields: Fields, name: str, notes: Notes, *kinds: str) -> str:
     """Return a string, or a list of text blocks of the given types as paragraphs. Other blocks become notes."""
     if not isinstance(fields.get(name), list):
         return fields.text(name)
-    return "\n\n".join(
-        block.text("refusal" if block.get("type") == "refusal" else "text")
-        if block.get("type") in kinds
-        else notes.instead_of(block)
-        for block in objects(fields, name)
-    )
+    return "\n\n".join(_text_of(block, notes, kinds) for block in objects(fields, name))
+
+
+def content_of(fields: Fields, name: str, notes: Notes, *kinds: str) -> str | list[Json]:
+    """Return a message's content: `plain_text`, or a list of parts if there are pictures."""
+    if not isinstance(fields.get(name), list):
+        return fields.text(name)
+    return joined_parts([part_of(block, notes, *kinds) for block in objects(fields, name)])
+
+
+def part_of(block: Fields, notes: Notes, *kinds: str) -> str | Json:
+    """Return the text of a block of the given types, a picture as the entry reads it, or a note."""
+    if block.get("type") in PICTURE_KINDS:
+        return {**block.document, ORIGIN: block.param("").removesuffix(".")}
+    return _text_of(block, notes, kinds)
+
+
+def joined_parts(parts: Sequence[str | Json]) -> str | list[Json]:
+    """Return texts and pictures as a message's content. Texts that follow each other become paragraphs."""
+    if all(isinstance(part, str) for part in parts):
+        return "\n\n".join(map(str, parts))
+    content: list[Json] = []
+    for part in parts:
+        if isinstance(part, str) and content and content[-1]["type"] == "text":
+            content[-1]["text"] += f"\n\n{part}"
+        else:
+            content.append({"type": "text", "text": part} if isinstance(part, str) else part)
+    return content
+
+
+def _text_of(block: Fields, notes: Notes, kinds: Sequence[str]) -> str:
+    if block.get("type") not in kinds:
+        return notes.instead_of(block)
+    return block.text("refusal" if block.get("type") == "refusal" else "text")
 
 
 def system_message(text: str) -> list[Json]:

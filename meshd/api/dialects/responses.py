@@ -15,6 +15,7 @@ from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
     TEMPLATE_FIELDS,
     Translation,
+    content_of,
     copied,
     function_tool,
     invalid,
@@ -124,7 +125,8 @@ def _item(item: Fields, notes: Notes) -> Json:
     match kind := item.text("type", "message"):
         case "message":
             role = required(item, "role", "user", "assistant", "system", "developer")
-            return {"role": role, "content": plain_text(item, "content", notes, *_TEXTS)}
+            read = plain_text if role == "assistant" else content_of
+            return {"role": role, "content": read(item, "content", notes, *_TEXTS)}
         case "reasoning":
             thought = plain_text(item, "content", notes, "reasoning_text", "text")
             thought = thought or plain_text(item, "summary", notes, "summary_text")
@@ -134,7 +136,7 @@ def _item(item: Fields, notes: Notes) -> Json:
             call = tool_call(required(item, "call_id"), _function_name(item), arguments or "{}")
             return {"role": "assistant", "content": "", "tool_calls": [call]}
         case "function_call_output" | "custom_tool_call_output":
-            output = plain_text(item, "output", notes, *_TEXTS)
+            output = content_of(item, "output", notes, *_TEXTS)
             return {"role": "tool", "tool_call_id": required(item, "call_id"), "content": output}
         case "item_reference":
             raise unsupported(item, "type", _STATELESS)

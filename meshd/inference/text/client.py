@@ -110,10 +110,12 @@ class TextEngine:
         *,
         continue_final: bool = False,
         limit: int | None = None,
+        verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
         if self.template.fault:
             raise CallerError(self.template.fault, param="messages")
-        request = wire.Chat([dict(message) for message in messages], dict(variables or {}), continue_final, limit)
+        turns = [dict(message) for message in messages]
+        request = wire.Chat(turns, dict(variables or {}), continue_final, limit, dict(verbatim or {}))
         return await self._ids(request, "messages")
 
     async def piece(self, token: int) -> bytes:

@@ -6,10 +6,12 @@ A request gets `Began` and then its answer. Calls are strictly sequential, so th
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Struct
 
+from meshd.inference.pictures import PictureLayout
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
@@ -48,6 +50,7 @@ class Chat(_Tagged):
     variables: dict[str, Any]
     continue_final: bool
     limit: int | None
+    verbatim: Mapping[str, Sequence[int]] = {}
 
 
 class ReadVocabulary(_Tagged):
@@ -64,6 +67,34 @@ class RawBytes(_Tagged):
     """A compiled grammar."""
 
     data: bytes
+
+
+class DecodePicture(_Tagged):
+    """A picture's file, for `vision/decoder.py`. The answer is `Pixels`."""
+
+    data: bytes
+
+
+class Pixels(_Tagged):
+    """Three bytes a pixel, row by row."""
+
+    width: int
+    height: int
+    rgb: bytes
+
+
+class ProjectPicture(_Tagged):
+    """For `vision/encoder.py`. The answer is `Projected`."""
+
+    pixels: Pixels
+    rows: bool
+
+
+class Projected(_Tagged):
+    """A picture's layout, and its float32 rows if they were asked for."""
+
+    layout: PictureLayout
+    rows: bytes
 
 
 class Inspect(_Tagged):
@@ -104,8 +135,8 @@ class VocabularyFacts(_Tagged):
     fault: str
 
 
-TextRequest = Encode | Infill | Chat | ReadVocabulary | CompileGrammar | Inspect
-TextAnswer = Began | Encoded | RawBytes | TokenizerFacts | VocabularyFacts | TextError
+TextRequest = Encode | Infill | Chat | ReadVocabulary | CompileGrammar | Inspect | DecodePicture | ProjectPicture
+TextAnswer = Began | Encoded | RawBytes | TokenizerFacts | VocabularyFacts | TextError | Pixels | Projected
 
 
 def pack(message: TextRequest | TextAnswer) -> bytes:

@@ -77,9 +77,11 @@ class Text(Compiler, Protocol):
         *,
         continue_final: bool = False,
         limit: int | None = None,
+        verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
         """Ids of messages through the template, which sees ``variables`` too. Their text never becomes control tokens, and none
-        of it is lost. With ``continue_final``, a last message by the assistant stays open unless it calls tools."""
+        of it is lost. With ``continue_final``, a last message by the assistant stays open unless it calls tools.
+        ``verbatim`` has words that stand for the given ids, as those of pictures do."""
         ...
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
@@ -143,8 +145,9 @@ class HashText:
         *,
         continue_final: bool = False,
         limit: int | None = None,
+        verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
-        del variables  # none are read
+        del variables, verbatim  # none are read, and it sees no pictures
         lines = []
         for index, message in enumerate(messages):
             role, content = message.get("role"), message.get("content")

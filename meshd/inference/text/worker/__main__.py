@@ -31,8 +31,9 @@ def _answer(model: TextModel | IdsOnly, request: messages.TextRequest) -> messag
             return messages.Encoded(model.encode(text, special=special, limit=limit))
         case messages.Infill(prefix, suffix, limit):
             return messages.Encoded(model.infill(prefix, suffix, limit=limit))
-        case messages.Chat(turns, variables, continue_final, limit):
-            return messages.Encoded(model.chat(turns, variables, continue_final=continue_final, limit=limit))
+        case messages.Chat(turns, variables, continue_final, limit, verbatim):
+            ids = model.chat(turns, variables, continue_final=continue_final, limit=limit, verbatim=verbatim)
+            return messages.Encoded(ids)
         case messages.ReadVocabulary():
             facts = messages.TokenizerFacts(model.eos_ids, TemplateFacts(), model.sampling)
             return messages.VocabularyFacts(model.packed_tokens(), facts, model.fault)

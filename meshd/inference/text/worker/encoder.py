@@ -87,6 +87,14 @@ class Encoder:
             ids += [self._added_ids[marker], *self._ids(self._masked(text), limit)]
         return ids
 
+    def inner_ids(self, text: str) -> list[int]:
+        """The ids of a part of a prompt: control tokens count, and nothing is added."""
+        return self._ids(text)
+
+    def marks(self) -> dict[str, int]:
+        """The added tokens, by their text."""
+        return {text: token for text, token in self._added_ids.items() if token != self._splitter_id}
+
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         """`Text.decode`."""
         return self._tokens.decode(ids, markup=markup)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
@@ -64,12 +65,15 @@ class TextModel(Encoder):
         *,
         continue_final: bool = False,
         limit: int | None = None,
+        verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
         """`Text.chat`."""
         template = self._tool_template if (variables or {}).get("tools") else self._template
         prepared = self._masked_all(plain_messages(messages))
         text = template.render(prepared, self._masked_all(variables or {}), continue_final=continue_final)
-        ids = self._ids(text, limit, "messages")
+        ids: list[int] = []
+        for at, part in enumerate(re.split(f"({'|'.join(map(re.escape, verbatim))})", text) if verbatim else [text]):
+            ids += verbatim[part] if verbatim and at % 2 else self._ids(part, limit, "messages")
         # A checkpoint's template writes the begin token. Many a GGUF's leaves that to llama.cpp.
         return self._begun(ids) if self._of_gguf else ids
 
