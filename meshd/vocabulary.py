@@ -260,7 +260,7 @@ CAPABILITY_VERSION: Final = 3
 * 0: plain steps.
 * 1: `Offer.guides`.
 * 2: `Offer.follows_turns`.
-* 3: `Offer.takes_pictures`.
+* 3: `Offer.takes_pictures`, `Offer.pipelines`.
 """
 
 
@@ -304,6 +304,11 @@ class Offer:
     @property
     def takes_pictures(self) -> bool:
         """Its layers compute the rows of pictures."""
+        return self.capability_version >= 3
+
+    @property
+    def pipelines(self) -> bool:
+        """It runs steps that hold only guesses, and drops them when one turns out wrong."""
         return self.capability_version >= 3
 
     @property

@@ -26,7 +26,8 @@ PURE = [
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast",
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",
-        "chain.": "context places messages session steps timing hop hops recovery request transcript guide",
+        "chain.": "context places messages session steps timing hop hops recovery request transcript guide"
+        " drafts pass_costs pipeline",
         "copies.": "messages placement pacing catalog",
         "api.": "truncation",
         "api.dialects.": "request reply anthropic ollama responses",

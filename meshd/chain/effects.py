@@ -1,6 +1,6 @@
 """Effects that the chain's pure cores return to their shells. Plain data.
 
-Both cores return `Send`. Hops return `Begin`, `Compute`, `ReadLog` and `Forget`. The entry's session returns the rest.
+Both cores return `Send`. Hops return `Begin`, `Compute`, `Abort`, `ReadLog` and `Forget`. The entry's session returns the rest.
 """
 
 from __future__ import annotations
@@ -31,6 +31,13 @@ class Compute(Struct, frozen=True):
     layers: LayerRange
     ticket: int
     run: Run
+
+
+class Abort(Struct, frozen=True):
+    """Withdraw the `Compute` of that ticket from the engine. It is never settled."""
+
+    session: SessionId
+    ticket: int
 
 
 class Begin(Struct, frozen=True):
@@ -69,7 +76,7 @@ class Forget(Struct, frozen=True):
     computed: Computed | None = None
 
 
-HopEffect = Send | Begin | Compute | ReadLog | TakeOver | Forget
+HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Forget
 
 
 class Emit(Struct, frozen=True):

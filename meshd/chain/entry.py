@@ -16,18 +16,21 @@ import math
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 import trio
 
 from meshd.chain.affinity import goes_back
 from meshd.chain.context import AnnouncedContext, best_route
-from meshd.chain.drafts import Drafts
+from meshd.chain.drafts import DraftSource
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.pass_costs import RowCost
+from meshd.chain.pipeline import Speculation
 from meshd.chain.places import Places
 from meshd.chain.prewarm import Prewarmer
 from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided, unguided_exits
@@ -74,7 +77,6 @@ log = logging.getLogger(__name__)
 EVENT_SLACK: Final = 16  # queue slots for events other than tokens
 SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
-NewDrafts = Callable[[GenerationRequest], Drafts | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +91,7 @@ class EntryParts:
     log: EventLog
     rng: random.Random
     max_sessions: int
-    drafts: NewDrafts | None
+    drafts: Sequence[DraftSource]
 
 
 class _Answer:
@@ -196,6 +198,7 @@ class Entry:
         self._unfinished = Unfinished()
         self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
         self._pace = LoadingPace()
+        self._row_cost = RowCost()
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
         self.counters: Counter[str] = Counter()
 
@@ -461,6 +464,8 @@ class Entry:
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
         if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
             request = replace(request, answers=None)
+        sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
+        drafts = [begun for source in sources if (begun := source(request, wake))]
         core = Session(
             session,
             parts.self_id,
@@ -477,7 +482,7 @@ class Entry:
                 answers=bool(request.answers),
             ),
             now=began,
-            drafts=parts.drafts(request) if parts.drafts and drafted else None,
+            speculation=Speculation(drafts, self._pipelines, self._row_cost),
             chunk_rows=chunk_rows_of(spec.dtype),
             context=lambda: self.context_length(spec),
         )
@@ -498,6 +503,8 @@ class Entry:
                 nursery.cancel_scope.cancel()
         finally:
             self._driven.pop(session, None)
+            for each in drafts:
+                each.close()
             if self._streams is not None:
                 self._streams.close(session)
             now = trio.current_time()
@@ -511,6 +518,14 @@ class Entry:
         if failure is not None:
             raise failure
         return core, driven.finished or "length"
+
+    def _pipelines(self, node: NodeId) -> bool:
+        member = self._parts.roster.directory.get(node)
+        return member is not None and member.advert.offer.pipelines
+
+    def _guessed(self, session: SessionId) -> None:
+        if (driven := self._driven.get(session)) is not None:
+            self._carry(driven, driven.core.guessed(trio.current_time()))
 
     def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
         """The error for a request that fits the announced context, but not the nodes that are there now."""
@@ -561,7 +576,9 @@ class Entry:
             route=core.report(),
             routing=RouteUse(planned.mode, planned.signature),
             recoveries=tuple(answer.recoveries),
-            timings=replace(answer.timings(), drafted_tokens=core.drafted, accepted_tokens=core.accepted),
+            timings=replace(
+                answer.timings(), drafted_tokens=core.pipeline.proposed, accepted_tokens=core.pipeline.accepted
+            ),
             cached_tokens=core.cached,
         )
 

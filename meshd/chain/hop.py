@@ -14,6 +14,8 @@ Invariants:
   route runs. A short log is first filled from upstream, recursively up to the entry's ids.
 * ``have`` is out of date by at most one eviction, which the engine's NeedRows corrects. Draft rows count only after a step
   confirms them (`HeldSteps`).
+* A speculative step runs only on the very guesses that it names, and never fetches rows: boundary logs may hold other guesses.
+  The exit knows which token it drew, so it runs no step that begins with another.
 
 Times are monotonic seconds.
 """
@@ -30,10 +32,23 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Compute, ReadLog, Send, TakeOver
+from meshd.chain.effects import Abort, Compute, ReadLog, Send, TakeOver
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.guide import Guide
-from meshd.chain.messages import MAX_STANDBYS, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step, Trace
+from meshd.chain.messages import (
+    MAX_STANDBYS,
+    Fill,
+    LossReason,
+    Lost,
+    Need,
+    Phase,
+    Progress,
+    Reply,
+    Skipped,
+    Step,
+    Trace,
+    Void,
+)
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
 from meshd.inference.schedule import same_ids
@@ -44,7 +59,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route
 # cut off, late) still holds them. So draft rows stay unconfirmed until their ids match a step's `recent`. Rows that differ or
 # cannot be checked count as missing, and a Need fetches them again.
 #
-# Invariants: ``sure <= have``; at most one window is unconfirmed; rows before an accepted step's start are final.
+# Invariants: ``sure <= have``; the ids of all unconfirmed rows are known; rows before an accepted step's `final` are final.
 
 
 class HeldSteps:
@@ -55,18 +70,23 @@ class HeldSteps:
     def __init__(self) -> None:
         self.have = 0
         self.sure = 0
-        self._guess: tuple[int, ...] = ()  # ids of the last window's guesses; they end at ``have``
+        self._guess: tuple[int, ...] = ()  # ids of the last step's guesses; they end at ``have``
 
     def reaches(self, step: Step) -> bool:
         """True if all rows before the step's start are held and correct. Discards wrong ones."""
-        known_from = step.start - len(step.recent)
-        while self.sure < min(self.have, step.start):
+        final = step.final
+        known_from = final - len(step.recent)
+        while self.sure < min(self.have, final):
             at = self.sure
             if at < known_from or step.recent[at - known_from] != self._guess[at - self.have]:
                 self.lost(at)
                 break
             self.sure += 1
-        return self.have >= step.start
+        if not step.speculative:
+            return self.have >= step.start
+        assumed, first = step.guess[: step.start - final], final - (self.have - len(self._guess))
+        same = not assumed or (first >= 0 and self._guess[first : first + len(assumed)] == assumed)
+        return same and self.sure <= step.start <= self.have
 
     def confirmed(self, ids: bytes) -> int:
         """How many positions hold the final ``ids`` (int32). No step follows an answer's last window to confirm it."""
@@ -105,6 +125,15 @@ def fill_pieces(need: Need) -> list[tuple[int, int]]:
     return [(start, end - start) for start, end in pairwise([need.have, *grid, need.upto])]
 
 
+def _continuation(step: Step, ran: Ran) -> tuple[int, int] | None:
+    """The position behind ``step`` and the id that was drawn for it; None if one of the step's own guesses was wrong."""
+    if not ran.choices:
+        return None
+    *earlier, last = ran.choices
+    right = all(choice.token == guess for choice, guess in zip(reversed(earlier), reversed(step.guess), strict=False))
+    return (last.position, last.token) if right else None
+
+
 class _Queued(Struct, frozen=True):
     step: Step
     source: NodeId
@@ -141,6 +170,7 @@ class HopSession:
         self.upstream = source  # fallback path for replies
         self.attempt = -1
         self.windows = False  # reported to the entry as `Trace.windows`
+        self.others = 0  # and as `Trace.others`
         self.transcript = Transcript()
         self.standbys: Route = ()  # where its copies are; the entry learns of each change
         self.copy_ends = 0  # how many positions this node's own copy of the session has, until that was tried
@@ -153,6 +183,8 @@ class HopSession:
         self._origin = step.plan.origin
         self._next: NodeId | None = None
         self._last = (-1, -1)
+        self._voided = (-1, -1)  # speculative steps up to this one are dropped
+        self._drawn: tuple[int, int] | None = None  # at the exit: the position and id that continue its last step
         self._latest = step
         self._queue: deque[_Queued] = deque()
         self._fills: deque[Fill] = deque()
@@ -179,7 +211,10 @@ class HopSession:
         """The number of positions that a later request may begin with, when this one has ended."""
         if not self.transcript.chat:
             return min(self.final, self.transcript.prompt_len)
-        return self.final if self.computing else self._held.confirmed(self.transcript.ids)
+        step = self._running_step
+        if step is None and self.computing:
+            return self.final
+        return min(self._held.confirmed(self.transcript.ids), step.start if step else self.have)
 
     @property
     def reserved(self) -> int:
@@ -196,12 +231,18 @@ class HopSession:
         """True while the engine has a run of this hop."""
         return self._running is not None or self._restoring is not None
 
+    @property
+    def _running_step(self) -> Step | None:
+        return self._running[1].step if self._running and isinstance(self._running[1], _Queued) else None
+
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         """Queue a step. With n = 0 it only prepares the hop."""
         key = step.key
         if key <= self._last or any(item.step.key == key for item in self._queue):
+            return []
+        if self._is_void(step):
             return []
         if step.guide is not None and len(step.plan.route) == 1:
             self._guide = step.guide.after(self._guide)
@@ -221,6 +262,17 @@ class HopSession:
             return [self._lost(step.attempt, LossReason.FULL, "too many steps wait at this hop")]
         self._queue.append(item)
         return self._go(now)
+
+    def void(self, void: Void, now: float, *, abort: bool) -> list[Effect]:
+        """Drop the speculative steps that follow a wrong guess; with ``abort``, also one that the engine has."""
+        self._voided = max(self._voided, (void.attempt, void.seq))
+        self._queue = deque(item for item in self._queue if not self._is_void(item.step))
+        step = self._running_step
+        if not (abort and self._running and step and self._is_void(step)):
+            return []
+        aborted, self._running = Abort(self.session, self._running[0]), None
+        self._held.lost(step.start)
+        return [aborted, *self._settle_owed(now), *self._go(now)]
 
     def begun(self, have: int) -> None:
         """The engine began this session with ``have`` final positions of its prompt, before any step."""
@@ -246,8 +298,7 @@ class HopSession:
     def progress(self, attempt: int, seq: int) -> Progress:
         """Return the step's phase."""
         key = (attempt, seq)
-        running = self._running[1] if self._running else None
-        if isinstance(running, _Queued) and running.step.key == key:
+        if (running := self._running_step) and running.key == key:
             phase = Phase.COMPUTING
         elif self._queue and self._queue[0].step.key == key:
             phase = Phase.COMPUTING if self.computing or self._fills else Phase.NEEDING if self._want else Phase.QUEUED
@@ -271,6 +322,7 @@ class HopSession:
                 self._want = None
             return [*self._settle_owed(now), *self._go(now)]
         self._held.ran(item.step)
+        self._drawn = _continuation(item.step, ran)
         effects: list[Effect] = []
         if self._queue and self._queue[0] is item:  # else: superseded while it ran
             self._queue.popleft()
@@ -426,6 +478,9 @@ class HopSession:
                 self._queue.popleft()
                 if self._want and self._want.key == item.step.key:
                     self._want = None
+            elif item.step.speculative and not self._continues(item.step):
+                self._queue.popleft()
+                effects.append(Send(self.entry, Skipped(self.session, *item.step.key), item.source))
             elif not self._held.reaches(item.step):
                 if self._want is None and self.copy_ends > self.have:
                     effects.append(self._take_over(item.step))
@@ -439,6 +494,14 @@ class HopSession:
                 effects.append(self._compute_step(item))
                 break
         return effects
+
+    def _is_void(self, step: Step) -> bool:
+        return step.speculative and step.key <= self._voided
+
+    def _continues(self, step: Step) -> bool:
+        """Whether a speculative step may run."""
+        drawn = len(step.plan.route) > 1 or self._drawn == (step.start, step.guess[-step.n])
+        return drawn and self._held.reaches(step)
 
     def _take_over(self, step: Step) -> TakeOver:
         self._restoring, self.copy_ends = next(self._tickets), 0
@@ -506,10 +569,9 @@ class HopSession:
         step = item.step
         news = self.standbys[:MAX_STANDBYS] if self.standbys != self._announced else ()
         standbys, self._announced = tuple((hop.node_id, hop.layers) for hop in news), self.standbys
-        trail = (
-            *step.trail,
-            Trace(ran.compute_ms, (now - item.arrived) * 1000.0, self._filled, self.windows, self._copied, standbys),
-        )
+        hold_ms = (now - item.arrived) * 1000.0
+        trace = Trace(ran.compute_ms, hold_ms, self._filled, self.windows, self._copied, standbys, self.others)
+        trail = (*step.trail, trace)
         if step.emit:  # the entry reads the counts from the reply that brings a token
             self._filled = self._copied = 0
         if len(step.plan.route) == 1:

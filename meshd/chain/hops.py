@@ -45,6 +45,7 @@ from meshd.chain.messages import (
     Progress,
     Step,
     Transcribe,
+    Void,
 )
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Computed, Ran
@@ -206,6 +207,9 @@ class HopTable:
             case Need():
                 hop = state.hops.get(message.origin) if state and message.origin else None
                 effects = hop.need(message, source) if hop else []
+            case Void() if state is not None and source == state.entry:
+                for hop in state.hops.values():  # a run that waits for memory is not the engine's to withdraw
+                    effects += hop.void(message, now, abort=not self._waiting)
             case Transcribe() if state is not None and source == state.entry:
                 state.transcript.extend(message.tokens)
             case Ask():
@@ -355,6 +359,7 @@ class HopTable:
         if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
             state.transcript.foreign = state.transcript.foreign or source
         hop.windows = self.held is not None and self.held.windows
+        hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
 
     def _misfit(self, hop: Hop, digest: str) -> str:

@@ -12,6 +12,7 @@ Message flow:
 * the exit -> the entry: `Reply`; a hop that lost its next, or cannot serve -> the entry: `Lost`;
 * when progress is missing, the entry -> every hop: `Ask`; the answer is `Progress`;
 * the entry -> every hop before the first step of a long prompt: `Open`; the answer is `Opened`;
+* after a wrong guess, the entry -> every hop: `Void`; a hop that cannot run a step of guesses -> the entry: `Skipped`;
 * the entry -> every hop: `End`.
 
 Durations are milliseconds.
@@ -53,7 +54,7 @@ MAX_HOPS: Final = 32
 MAX_STANDBYS: Final = 8
 MAX_ROWS: Final = 4096  # in one message
 MAX_CHOICES: Final = 64
-MAX_GUESS: Final = 32  # more than any node sends
+MAX_GUESS: Final = 32  # under way at once
 MAX_DETAIL: Final = 200
 MAX_PLAN_BYTES: Final = 8 << 10
 PLANS_KEPT: Final = 128  # twice as many sessions as a node has by default; 2 kB each
@@ -130,6 +131,7 @@ class Trace(Struct, frozen=True, array_like=True):
     """One hop's timing of a step: ``hold_ms`` from arrival to departure includes ``compute_ms``.
 
     ``filled`` counts replayed rows. ``windows``: rows are equal computed together or singly, so drafts may be sent.
+    ``others`` counts the other sessions at that node.
     """
 
     compute_ms: Finite
@@ -140,14 +142,15 @@ class Trace(Struct, frozen=True, array_like=True):
     standbys: Annotated[
         tuple[tuple[HexNodeId, LayerRange], ...], Meta(max_length=MAX_STANDBYS)
     ] = ()  # sent when they change
+    others: Count = 0
 
 
 _Trail = Annotated[tuple[Trace, ...], Meta(max_length=MAX_HOPS)]
 
 
 def _short(trail: _Trail) -> list[object]:
-    """Without the entries about copies, where they are empty."""
-    return [trace if trace.copied or trace.standbys else structs.astuple(trace)[:4] for trace in trail]
+    """Without the entries that have defaults, where they are empty."""
+    return [trace if trace.copied or trace.standbys or trace.others else structs.astuple(trace)[:4] for trace in trail]
 
 
 class _StepExtras(Struct):
@@ -160,8 +163,8 @@ class Step(Payload, frozen=True):
 
     ``emit`` trailing positions are drawn at the exit. ``n`` 0 prepares: the receiver fills itself up to ``start``, then asks the
     same of its next; the running session is not touched by it. ``trail`` is what the hops before the receiver did. ``guess``
-    holds the ids of the trailing draft rows, which are unconfirmed. ``recent`` holds the final ids before ``start``, as far back
-    as a hop may hold drafts (`hop.HeldSteps`).
+    holds the unconfirmed ids, which end with the step's last row. They begin before ``start`` if earlier guesses are still under
+    way. ``recent`` holds the ids before `final`, as far back as a hop may hold drafts (`hop.HeldSteps`).
     """
 
     KIND = "chain.step"
@@ -183,7 +186,7 @@ class Step(Payload, frozen=True):
     guide: Guide | None = None
 
     def __post_init__(self) -> None:
-        if self.emit > self.n or len(self.guess) > self.n or len(self.recent) > self.start:
+        if self.emit > self.n or (self.guess and not self.n) or len(self.recent) > self.final:
             raise ValueError("emit, guess or recent: more than there are positions")
 
     def to_wire(self) -> object:
@@ -226,6 +229,16 @@ class Step(Payload, frozen=True):
     @property
     def end(self) -> int:
         return self.start + self.n
+
+    @property
+    def final(self) -> int:
+        """How many of the positions before ``start`` hold confirmed ids."""
+        return min(self.start, self.end - len(self.guess))
+
+    @property
+    def speculative(self) -> bool:
+        """Whether all its rows are guesses. Only nodes that have `Offer.pipelines` get such steps."""
+        return 0 < self.n <= len(self.guess)
 
     @property
     def layers(self) -> LayerRange:
@@ -289,6 +302,22 @@ class Reply(_OfAttempt, frozen=True):
 
     def to_wire(self) -> object:
         return structs.replace(self, trail=_short(self.trail))
+
+
+class Void(_OfAttempt, frozen=True):
+    """A guess was wrong: the speculative steps up to (attempt, seq) are not needed any more."""
+
+    KIND = "chain.void"
+
+    seq: Count
+
+
+class Skipped(_OfAttempt, frozen=True):
+    """A hop has dropped the speculative step (attempt, seq), because it lacks the rows before it."""
+
+    KIND = "chain.skipped"
+
+    seq: Count
 
 
 class LossReason(StrEnum):
@@ -415,10 +444,10 @@ class Transcribe(Packed, frozen=True):
     tokens: Transcript
 
 
-ForEntry = Reply | Lost | Progress | Opened
+ForEntry = Reply | Lost | Progress | Opened | Skipped
 """Messages from hops to the entry. Named because an inline union is rebuilt for every message."""
 
-ChainMessage = Open | Opened | Step | Need | Fill | Reply | Lost | Ask | Progress | End | Transcribe
+ChainMessage = Open | Opened | Step | Need | Fill | Reply | Void | Skipped | Lost | Ask | Progress | End | Transcribe
 
 
 _BY_KIND: Final[Mapping[str, type[ChainMessage]]] = {shape.KIND: shape for shape in get_args(ChainMessage)}

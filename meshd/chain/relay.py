@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import trio
 from msgspec import Struct
 
-from meshd.chain.effects import Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver
+from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.streams import SessionStreams
@@ -70,7 +70,7 @@ class Relay:
         self._served = served
         self._forgotten = forgotten
         self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
-        self._stops: dict[SessionId, set[Callable[[], None]]] = {}  # cancel callbacks of pending engine calls
+        self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}  # of engine calls, by ticket or scope
         self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False
         self._busy = trio.Event()
@@ -159,12 +159,15 @@ class Relay:
                 self._streams.send(effect.to, effect.message, effect.via)
             case Compute():
                 self._submit(effect)
+            case Abort():
+                if stop := self._take_stop(effect.session, effect.ticket):
+                    stop()
             case _Stepped():
                 self.steps.emit(effect.run, effect.result)
             case Begin() | ReadLog() | TakeOver():
                 # Register now: the session may end before the task starts.
                 scope = trio.CancelScope()
-                self._stops.setdefault(effect.session, set()).add(scope.cancel)
+                self._stops.setdefault(effect.session, {})[scope] = scope.cancel
                 self._nursery.start_soon(self._work, effect, scope)
             case Forget():
                 self._forget(effect.session, effect.computed)
@@ -175,12 +178,10 @@ class Relay:
             self._carry(self.hops.settle(job, _NO_ENGINE, trio.current_time()))
             return
         settled: list[Ran | MeshdError] = []
-        running: list[Callable[[], None]] = []
 
         def settle(result: Ran | MeshdError) -> None:
             settled.append(result)
-            for stop in running:
-                self._forget_stop(job.session, stop)
+            self._take_stop(job.session, job.ticket)
             outcome = result if isinstance(result, Ran) else _trouble(result)
             if self._streams is not None:
                 self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
@@ -188,18 +189,17 @@ class Relay:
 
         stop = engine.submit(job.run, settle)
         if not settled:
-            running.append(stop)
-            self._stops.setdefault(job.session, set()).add(stop)
+            self._stops.setdefault(job.session, {})[job.ticket] = stop
 
-    def _forget_stop(self, session: SessionId, stop: Callable[[], None]) -> None:
-        stops = self._stops.get(session)
-        if stops is not None:
-            stops.discard(stop)
-            if not stops:
-                del self._stops[session]
+    def _take_stop(self, session: SessionId, call: object) -> Callable[[], None] | None:
+        stops = self._stops.get(session, {})
+        stop = stops.pop(call, None)
+        if not stops:
+            self._stops.pop(session, None)
+        return stop
 
     def _forget(self, session: SessionId, computed: Computed | None) -> None:
-        for stop in self._stops.pop(session, ()):
+        for stop in self._stops.pop(session, {}).values():
             stop()
         engine = self._served.engine
         if engine is not None:
@@ -214,7 +214,7 @@ class Relay:
             try:
                 outcome = await self._ask_engine(job)
             finally:
-                self._forget_stop(job.session, scope.cancel)
+                self._take_stop(job.session, scope)
         if scope.cancelled_caught:
             return
         self._carry(self.hops.settle(job, outcome, trio.current_time()))

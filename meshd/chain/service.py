@@ -7,14 +7,14 @@ gives `generate` to the API.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 import trio
 
-from meshd.chain.drafts import NgramDrafts, RowCost
-from meshd.chain.entry import Entry, EntryParts, NewDrafts
+from meshd.chain.drafts import DraftSource
+from meshd.chain.entry import Entry, EntryParts
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
@@ -30,17 +30,11 @@ MAX_REQUESTS: Final = 64
 MAX_RELAYED: Final = 256
 
 
-def prompt_lookup() -> NewDrafts:
-    """Drafts from the text so far, for all sessions of one model."""
-    row_cost = RowCost()
-    return lambda _request: NgramDrafts(row_cost)
-
-
 class ChainService:
     """One node's part in every chain.
 
     Observers subscribe to ``requests`` (each request of this entry, with the signal of its events) and to ``steps`` (each run of
-    this node's engine, with its result). ``drafts`` makes a request's source of drafts for speculative decoding; None: no drafts.
+    this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding.
     ``max_requests`` bounds what is owned here, ``max_relayed`` the sessions with state here, ``max_computing`` those of them that
     have a step in the engine when a new one comes.
     """
@@ -57,7 +51,7 @@ class ChainService:
         max_requests: int = MAX_REQUESTS,
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
-        drafts: NewDrafts | None = None,
+        drafts: Sequence[DraftSource] = (),
     ) -> None:
         self._self = self_id = roster.self_id
         self._relay = Relay(

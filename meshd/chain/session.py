@@ -19,7 +19,7 @@ Invariants:
 * A pause of this process counts neither as a peer's silence nor as a stall.
 * If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
   request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
-* Drafts follow the last token of a plain step and never count as sent. `StepBuilder.take` verifies them.
+* Guesses (`pipeline.py`) count as sent only once they have come true. A new attempt begins without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
 Times are monotonic seconds.
@@ -32,7 +32,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.chain.drafts import MAX_DRAFTS, Drafts
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.messages import (
@@ -46,8 +45,11 @@ from meshd.chain.messages import (
     Phase,
     Progress,
     Reply,
+    Skipped,
     Transcribe,
+    Void,
 )
+from meshd.chain.pipeline import Pipeline, Speculation
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
@@ -105,15 +107,13 @@ class Session:
         route: Route,
         replicas: Replicas,
         now: float,
-        drafts: Drafts | None = None,
+        speculation: Speculation | None = None,
         chunk_rows: int = CHUNK_ROWS,
         context: Callable[[], int] = lambda: MAX_POSITION,
     ) -> None:
         self.session = session
         self.recoveries: list[Recovery] = []
         self.hedges = 0
-        self.drafted = 0
-        self.accepted = 0
         self.cached = 0  # positions that no hop of the first route had to compute
         self.over = False
         self._self = self_id
@@ -123,8 +123,8 @@ class Session:
         self._chunk_rows = (
             min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
         )
-        self._drafts = drafts
         self._steps = StepBuilder(session, self_id, request, digest, num_layers)
+        self.pipeline = Pipeline(self._steps, speculation or Speculation())
         self._replacements = ReplacementPolicy(self_id, replicas)
         self._liveness = HopLiveness(self_id)
         self._timings = HopTimings()
@@ -224,6 +224,9 @@ class Session:
                 effects = self._opened(message, source, now)
             case Progress():
                 effects = self._progressed(message, source, now)
+            case Skipped() if message.attempt == self._current.number:
+                self._current.skip(message.seq)
+                effects = self._pump(now)
             case _:
                 effects = []
         return effects
@@ -241,6 +244,10 @@ class Session:
             self._refused.add(node)
             return self._hedge({node} & self._current.nodes, "reset", now)
         return self._lose({node}, why, self._self, now)
+
+    def guessed(self, now: float) -> list[Effect]:
+        """A source of drafts has computed some."""
+        return [] if self.over else self._pump(now)
 
     def heard(self, node: NodeId, at: float) -> None:
         """The link to ``node`` carried something at ``at``."""
@@ -274,7 +281,7 @@ class Session:
             return self._lose(dead, LossReason.SILENT, self._self, now)
         if self._opening and now >= self._opening.until:
             return self._begin_warm(self._opening, now)
-        effects: list[Effect] = []
+        effects = self._pump(now) if now >= self.pipeline.waits_until else []
         if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
             quiet = {node for node in self._current.nodes if self._liveness.quiet(node, now)}
@@ -296,7 +303,8 @@ class Session:
             return min(due, self._stuck.again_at)
         silent = min((self._liveness.dead_at(node) for node in self._live_nodes()), default=math.inf)
         opening = self._opening.until if self._opening else math.inf
-        return min(due, silent, opening, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
+        window = math.inf if self._current.dead else self.pipeline.waits_until
+        return min(due, silent, opening, window, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -320,7 +328,7 @@ class Session:
         for one in self._attempts.values():
             one.acknowledge(self._acked)
         if attempt is not None:
-            attempt.sent = max(attempt.sent, confirmed)
+            attempt.first_trail = attempt.first_trail or (reply.trail if reply.choices else ())
             for hop, trace in zip(attempt.route, reply.trail, strict=False):
                 if trace.standbys:
                     self._replicas.stand_by(hop.layers, trace.standbys)
@@ -368,8 +376,7 @@ class Session:
     # --- tokens -------------------------------------------------------------------------------------------------------
 
     def _take(self, taken: list[Choice], attempt: Attempt | None, reply: Reply, now: float) -> list[Effect]:
-        self.accepted += min(len(taken) - 1, len(reply.guess))
-        effects: list[Effect] = [Emit(tuple(taken))]
+        effects = [*self._verify(attempt or self._current), Emit(tuple(taken))]
         self._computed_at = now
         if attempt is not None and not attempt.dead:
             effects += self._adopt(attempt, reply, len(taken), now)
@@ -405,7 +412,7 @@ class Session:
         self._learn(winner, reply, tokens, now)
         if self._request.guided:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
-        effects: list[Effect] = [Recovered(self._recovery(swap, winner, reply, now)) for swap in winner.swaps]
+        effects: list[Effect] = [Recovered(self._recovery(swap, winner, now)) for swap in winner.swaps]
         self.recoveries += [effect.recovery for effect in effects if isinstance(effect, Recovered)]
         for swap in winner.swaps:
             if swap.reason in ("slow", "silent"):
@@ -424,9 +431,9 @@ class Session:
         self._replacements.came_through(winner.nodes)
         return effects
 
-    def _recovery(self, swap: Swap, winner: Attempt, reply: Reply, now: float) -> Recovery:
+    def _recovery(self, swap: Swap, winner: Attempt, now: float) -> Recovery:
         filled = copied = 0
-        for hop, trace in zip(winner.route, reply.trail, strict=False):
+        for hop, trace in zip(winner.route, winner.first_trail, strict=False):
             if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
                 filled, copied = trace.filled, trace.copied
         stall_ms = (now - self._began) * 1000.0
@@ -434,15 +441,15 @@ class Session:
 
     def _learn(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> None:
         """Update the step costs used for hedging and speculative decoding."""
-        elapsed = now - winner.began
+        prompt = self._acked <= self._steps.prompt_len + len(self._request.forced)  # the prompt's own pass
+        elapsed = now - (winner.began if prompt or winner.answered is None else winner.answered.at)
         self._timings.add(winner.route, reply.trail, elapsed * 1000.0, tokens)
         winner.windows = len(reply.trail) == len(winner.route) and all(trace.windows for trace in reply.trail)
-        if self._acked <= self._steps.prompt_len + len(self._request.forced):  # the prompt's own pass
+        if prompt:
             self._hedge_timer.learn_prompt(elapsed, self._acked - self.cached)
         elif not winner.replayed and not winner.swaps:
             self._hedge_timer.learn_step(elapsed)
-            if self._drafts is not None:
-                self._drafts.learn(len(reply.guess), elapsed, sum(trace.compute_ms for trace in reply.trail) / 1000.0)
+            self.pipeline.learn(winner, reply, now)
 
     def _done(self, reason: str) -> list[Effect]:
         self.over = True
@@ -520,38 +527,39 @@ class Session:
 
     def _pump(self, now: float) -> list[Effect]:
         """Send what may be sent over the current route."""
-        attempt, effects = self._current, list[Effect]()
+        attempt = self._current
         if attempt.dead:
-            return effects
-        while attempt.sent < len(self.ids) and attempt.sent < self._acked + WINDOW_ROWS:
+            return []
+        effects = self._verify(attempt)
+        while attempt.sent < min(len(self.ids), self._acked + WINDOW_ROWS) and self.pipeline.window(attempt, now):
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
-            guess = self._guess(attempt)
-            step = self._steps.step(
-                attempt.number, attempt.route, attempt.sent, n, min(LONGEST_S, self._expires - now), guess=guess
-            )
-            attempt.sent += n
-            attempt.unacked.append((step.seq, attempt.sent))
-            effects.append(Send(attempt.route[0].node_id, step))
+            effects.append(self._step(attempt, attempt.sent, n, now))
+        while not (self._prepared and self._prepared.ready) and (guess := self.pipeline.follow(attempt)):
+            effects.append(self._step(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))
         return effects
 
-    def _guess(self, attempt: Attempt) -> tuple[int, ...]:
-        """Return drafts for a plain step, if every hop supports them."""
-        plain = attempt.sent == len(self.ids) - 1 and attempt.sent >= self._steps.prompt_len
-        if self._drafts is None or not plain or not attempt.windows:
-            return ()
-        guess = self._drafts.propose(self.ids, min(MAX_DRAFTS, self._steps.left - 1))
-        self.drafted += len(guess)
-        return guess
+    def _step(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
+        remaining_s = min(LONGEST_S, self._expires - now)
+        step = self._steps.step(attempt.number, attempt.route, start, n, remaining_s, guess=tuple(attempt.guesses))
+        attempt.record(step, now)
+        return Send(attempt.route[0].node_id, step)
+
+    def _verify(self, attempt: Attempt) -> list[Effect]:
+        """After a wrong guess, void the steps behind it at all hops at once."""
+        if not attempt.guesses or (seq := self.pipeline.verify(attempt)) is None or attempt.dead:
+            return []
+        void = Void(self.session, attempt.number, seq)
+        return [Send(node, void) for node in sorted(attempt.nodes) if self._liveness.reached(node)]
 
     def _onward(self, now: float) -> list[Effect]:
         """Request the next token, over the prepared route if it is ready."""
         prepared = self._prepared
-        if prepared and (now >= prepared.until or prepared.ready):
+        # A step that is still under way would win against the new route.
+        if prepared and (not self._current.unacked if prepared.ready else now >= prepared.until):
             self._prepared = None
             self._prepare_at = now + 1.0
             if prepared.ready:
                 return self._begin(prepared.route, prepared.swaps, now)
-        self._current.began = now
         effects = self._pump(now)
         draining = {node for node in self._current.nodes if self._replicas.draining(node)}
         if draining and self._prepared is None and now >= self._prepare_at and not self._current.dead:
@@ -713,7 +721,7 @@ class Session:
 
     def _rows_ahead(self) -> int:
         """Rows under way or to be replayed, beside the one of a plain step."""
-        under_way = self._current.unacked[-1][1] - self._acked if self._current.unacked else 0
+        under_way = min(self._current.unacked[-1].end, len(self.ids)) - self._acked if self._current.unacked else 0
         return max(0, under_way - 1) + self._current.replayed
 
     def _live_nodes(self) -> set[NodeId]:

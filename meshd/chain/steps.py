@@ -13,10 +13,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from meshd.chain.drafts import MAX_DRAFTS
 from meshd.chain.guide import Guide
 from meshd.chain.hop import fill_pieces
-from meshd.chain.messages import MAX_CHOICES, Fill, Need, Open, Phase, Plan, Progress, Reply, Step
+from meshd.chain.messages import MAX_CHOICES, MAX_GUESS, Fill, Need, Open, Phase, Plan, Progress, Reply, Step, Trace
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
@@ -30,10 +29,23 @@ RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 
 
 @dataclass(slots=True)
-class Attempt:
-    """One route. ``unacked`` are the steps under way as (seq, end); ``swaps`` are what it replaced since the last token.
+class SentStep:
+    """A step of ``rows`` under way since ``at``. It is acknowledged when the positions up to ``end`` are, which leaves out the
+    guesses behind its first row. ``overlapped``: it is speculative, or such a step was sent right behind it."""
 
-    ``sent`` and ends do not count drafts. ``windows``: every hop reported that drafts do not change its results.
+    seq: int
+    end: int
+    rows: int
+    at: float
+    overlapped: bool = False
+
+
+@dataclass(slots=True)
+class Attempt:
+    """One route. ``unacked`` are the steps under way; ``swaps`` are what it replaced since the last token.
+
+    ``sent`` counts final ids only. The ``guesses`` under way follow them, each with its chance. ``windows``: every hop reported
+    that drafts do not change its results. ``pipelines``: they all take speculative steps.
     """
 
     number: int
@@ -44,22 +56,59 @@ class Attempt:
     replayed: int = 0  # rows that a newcomer has to compute first
     dead: bool = False
     windows: bool = False
-    unacked: list[tuple[int, int]] = field(default_factory=list)
+    pipelines: bool = False
+    skipped: bool = False  # a hop has skipped a speculative step; no more go before the next final id
+    guesses: list[int] = field(default_factory=list)
+    chances: list[float] = field(default_factory=list)
+    unacked: list[SentStep] = field(default_factory=list)
+    answered: SentStep | None = None  # the step that was acknowledged last
+    first_trail: tuple[Trace, ...] = ()  # of the first reply that drew: it counts what the hops had to fill
     reports: dict[tuple[NodeId, LayerRange], Progress] = field(default_factory=dict)
 
     @property
     def nodes(self) -> set[NodeId]:
         return {hop.node_id for hop in self.route}
 
+    def record(self, step: Step, now: float) -> None:
+        """``step`` is on its way."""
+        end = step.start + 1 if step.speculative else step.end - len(step.guess)
+        self.unacked.append(SentStep(step.seq, end, step.n, now))
+        if not step.speculative:
+            self.sent = end
+            return
+        for sent in self.unacked[-2:]:
+            sent.overlapped = True
+
     def acknowledge(self, end: int) -> None:
         """The exit has computed everything up to ``end``."""
-        while self.unacked and self.unacked[0][1] <= end:
-            self.unacked.pop(0)
+        while self.unacked and self.unacked[0].end <= end:
+            self.answered = self.unacked.pop(0)
             self.reports.clear()
+
+    def came_true(self, count: int) -> None:
+        """The first guesses are final ids now."""
+        self.sent += count
+        del self.guesses[:count], self.chances[:count]
+
+    def take_back(self, position: int) -> int | None:
+        """Count nothing from ``position`` on as sent. If steps begin there or later, return the seq of the last."""
+        self.sent = min(self.sent, position)
+        del self.guesses[position - self.sent :], self.chances[position - self.sent :]
+        last = self.unacked[-1] if self.unacked else None
+        self.unacked = [sent for sent in self.unacked if sent.end <= position]
+        return last.seq if last and last.end > position else None
+
+    def skip(self, seq: int) -> None:
+        """A hop has dropped that speculative step, and so cannot run those behind it."""
+        for sent in self.unacked:
+            if sent.seq == seq and sent.overlapped:
+                self.take_back(sent.end - 1)
+                self.skipped = True
+                return
 
     def oldest(self) -> int | None:
         """Return the seq of the oldest unacknowledged step."""
-        return self.unacked[0][0] if self.unacked else None
+        return self.unacked[0].seq if self.unacked else None
 
     def phase(self, hop: Hop) -> Phase | None:
         """Return the oldest step's phase at ``hop``; None if its node has not reported."""
@@ -94,7 +143,7 @@ class StepBuilder:
         self.answers = request.answers or ()
         self.chat = request.answers is not None and request.sticky
         self._max_tokens = request.max_tokens
-        self._eos_ids = request.eos_ids
+        self.eos_ids = request.eos_ids
         self._sampling = request.sampling
         self._tenant = tenant_key(request.tenant)
         self._constraint = (request.constraint or Constraint()) if request.guided else None
@@ -105,7 +154,7 @@ class StepBuilder:
         self._rank = request.rank
         self._seq = 0
         self._planned: Plan | None = None  # of the latest step
-        self._guessed_from: int | None = None  # the first position that was ever sent as a guess
+        self._guessed = range(0)  # from the first position that was ever sent as a guess to the last
 
     @property
     def left(self) -> int:
@@ -120,7 +169,7 @@ class StepBuilder:
     @property
     def finished(self) -> str:
         """Why the answer is complete: stop or length; empty while it is not."""
-        if self.begun and self.ids[-1] in self._eos_ids:
+        if self.begun and self.ids[-1] in self.eos_ids:
             return "stop"
         return "" if self.left > 0 else "length"
 
@@ -173,7 +222,7 @@ class StepBuilder:
         """
         drawn = {choice.position: choice for choice in reply.choices}
         taken = []
-        while not self.finished and self.confirmed(reply) >= min(len(self.ids), reply.end):
+        while not self.finished and self._verified(reply) >= min(len(self.ids), reply.end):
             choice = drawn.get(len(self.ids))
             if choice is None:
                 break
@@ -182,7 +231,11 @@ class StepBuilder:
         return taken
 
     def confirmed(self, reply: Reply) -> int:
-        """How many of the positions that the exit computed hold final ids."""
+        """How many of the positions that the exit computed hold final ids. The last id never counts: its row has yet to
+        yield a token, even if the reply to its step was lost and a later one came."""
+        return min(self._verified(reply), len(self.ids) - 1)
+
+    def _verified(self, reply: Reply) -> int:
         first = reply.end - len(reply.guess)
         for guess, token in zip(reply.guess, self.ids[first:], strict=False):
             if guess != token:
@@ -193,18 +246,20 @@ class StepBuilder:
     def step(
         self, attempt: int, route: Route, start: int, n: int, remaining_s: float, *, guess: tuple[int, ...] = ()
     ) -> Step:
-        """Build the next step: ids ``[start, start + n)``, then the drafts. Each row from the last known id on samples a
-        token."""
+        """Build the next step: ids ``[start, start + n)``, then the guesses. Each row from the last known id on samples a
+        token. ``guess`` begins behind the known ids, and a speculative step (``n`` 0) starts within it."""
         self._seq += 1
-        ids = [*self.ids[start : start + n], *guess]
-        emit = 1 + len(guess) if n and start + n == len(self.ids) else 0
-        if guess and self._guessed_from is None:
-            self._guessed_from = len(self.ids)
-        doubted = start if self._guessed_from is None else max(self._guessed_from, start - MAX_DRAFTS)
+        final = min(start, len(self.ids))
+        ids = [*self.ids[start : start + n], *guess[start - final :]]
+        emit = min(len(ids), 1 + len(guess)) if start + n >= len(self.ids) else 0
+        assumed = () if n else guess[: start - final + 1]  # the guesses up to its first row
+        if guess:
+            self._guessed = range(self._guessed.start or len(self.ids), max(self._guessed.stop, start + len(ids)))
+        doubted = max(self._guessed.start, final - MAX_GUESS)
         targets = tuple(self.ids[start + 1 : min(start + n + 1, self.prompt_len)]) if self.scoring else ()
         emit += len(targets)
-        guide = self._guide(route[-1], targets) if emit and self._constraint else None
-        history = self.ids[self.prompt_len :] if emit and not guide and self._sampling.needs_history else []
+        guide = self._guide(route[-1], assumed, targets) if emit and self._constraint else None
+        needs_history = emit and not guide and self._sampling.needs_history
         return Step(
             plan=self._plan(attempt, route),
             seq=self._seq,
@@ -213,17 +268,17 @@ class StepBuilder:
             emit=emit,
             remaining_ms=max(1, int(remaining_s * 1000.0)),
             reserve_tokens=self._reserve(start + len(ids)),
-            history=tuple(history),
+            history=(*self.ids[self.prompt_len :], *assumed) if needs_history else (),
             rows=pack_ids(ids),
             guess=guess,
-            recent=tuple(self.ids[doubted:start]),
+            recent=tuple(self.ids[doubted:final]) if doubted < self._guessed.stop else (),
             guide=guide,
         )
 
-    def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
+    def _guide(self, exit_hop: Hop, assumed: tuple[int, ...], targets: tuple[int, ...]) -> Guide:
         known = self.guided.get(exit_hop, 0)
         constraint = None if exit_hop in self.guided else self._constraint
-        return Guide(constraint, known, tuple(self.ids[self.prompt_len + known :]), targets)
+        return Guide(constraint, known, (*self.ids[self.prompt_len + known :], *assumed), targets)
 
     def _plan(self, attempt: int, route: Route) -> Plan:
         """An attempt has one route, so its steps share one plan."""

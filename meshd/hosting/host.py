@@ -14,8 +14,9 @@ import trio
 
 from meshd.admission.service import AdmissionService
 from meshd.api.answer import answer_fields
+from meshd.chain.drafts import prompt_lookup
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
-from meshd.chain.service import ChainService, prompt_lookup
+from meshd.chain.service import ChainService
 from meshd.config import Config
 from meshd.copies.disk_cache import DiskCache
 from meshd.copies.service import CopyService
@@ -79,7 +80,7 @@ class ModelHost:
             planner=planner,
             max_requests=config.max_sessions,
             max_relayed=config.max_sessions,
-            drafts=prompt_lookup(),
+            drafts=[prompt_lookup],
             max_computing=config.batch + config.max_queue,
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)

@@ -12,7 +12,6 @@ import trio
 import trio.testing
 
 from meshd.chain.drafts import NgramDrafts
-from meshd.chain.entry import NewDrafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
 from meshd.copies.service import CopyService
@@ -107,7 +106,7 @@ class Outcome:
 
 class Room:
     def __init__(self, nursery: trio.Nursery) -> None:
-        self.drafts: NewDrafts | None = None  # the rehearsal model never repeats itself: lookup finds nothing
+        self.drafts = None  # the rehearsal model never repeats itself: lookup finds nothing
         self.prefix_bytes: int | None = None
         self.max_batch = 32
         self.copying: CopySettings | None = None
@@ -148,7 +147,7 @@ class Room:
             rng=random.Random(number * 1000 + epoch),
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
-            drafts=lambda request: self.drafts(request) if self.drafts else NgramDrafts(),
+            drafts=[lambda request, _wake: self.drafts(request) if self.drafts else NgramDrafts()],
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
         node.served, node.roster = served, roster

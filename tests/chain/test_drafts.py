@@ -9,29 +9,35 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts import MAX_DRAFTS, NgramDrafts, RowCost
+from meshd.chain.drafts import NgramDrafts
+from meshd.chain.messages import Trace
+from meshd.chain.pass_costs import MAX_WINDOW, PassCosts, RowCost
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from tests.chain.room import LAYERS, open_room, run, three_stages
-from tests.sim.chain_faults import ScriptedDrafts
+from tests.fakes.drafts import ScriptedDrafts
 
 PROMPT = tuple(b"The capital of France is")
 
 
 def follow(ids: list[int], known: int, *, row_s: float = 0.0001, wire_s: float = 0.01) -> tuple[int, int, int, int]:
     """Passes, those with guesses, guesses, accepted ones: the answer is ``ids[known:]``, a plain pass computes 10 ms."""
-    drafts, at, passes, windows, drafted, accepted = NgramDrafts(), known, 0, 0, 0, 0
+    drafts, costs, at, passes, windows, drafted, accepted = NgramDrafts(), PassCosts(RowCost()), known, 0, 0, 0, 0
     while at < len(ids):
-        guess = drafts.propose(ids[:at], min(MAX_DRAFTS, len(ids) - at - 1))
+        window = costs.best(drafts.chance(ids[:at], ()), 0.0, pipelines=False).window
+        guess = drafts.propose(ids[:at], (), min(window, len(ids) - at - 1))
         right = 0
         while right < len(guess) and guess[right] == ids[at + right]:
             right += 1
-        compute_s = 0.01 + row_s * len(guess)
-        drafts.learn(len(guess), compute_s + wire_s, compute_s)
+        learn(costs, 1 + len(guess), 0.01 + row_s * len(guess), wire_s)
         windows += bool(guess)
         at, passes, drafted, accepted = at + right + 1, passes + 1, drafted + len(guess), accepted + right
     return passes, windows, drafted, accepted
+
+
+def learn(costs, rows, compute_s, wire_s=0.0):
+    costs.learn([Trace(1000 * compute_s, 1000 * compute_s, 0, True)], compute_s + wire_s, rows, overlapped=False)
 
 
 def test_a_copied_text_takes_a_fraction_of_the_passes() -> None:
@@ -70,11 +76,12 @@ def test_a_slow_link_makes_guesses_worth_more() -> None:
     assert far > near
 
 
-@given(st.lists(st.integers(0, 5), min_size=1, max_size=60), st.integers(0, MAX_DRAFTS))
-def test_guesses_are_ids_that_were_there(ids: list[int], most: int) -> None:
+@given(st.lists(st.integers(0, 5), min_size=1, max_size=60), st.integers(0, MAX_WINDOW), st.integers(0, 3))
+def test_guesses_are_ids_that_were_there(ids: list[int], most: int, ahead: int) -> None:
     drafts = NgramDrafts()
     for end in range(1, len(ids) + 1):
-        guess = drafts.propose(ids[:end], most)
+        final = max(1, end - ahead)
+        guess = drafts.propose(ids[:final], ids[final:end], most)
         assert len(guess) <= most
         assert set(guess) <= set(ids[:end])
         pairs = set(pairwise(ids[:end]))
@@ -94,7 +101,9 @@ def test_answers_are_the_same_and_take_fewer_passes(sampling: Sampling) -> None:
             assert out.finished is not None
             timings = out.finished.timings
             assert 0 < timings.accepted_tokens < timings.drafted_tokens
-            assert len(set(out.times)) == 60 - timings.accepted_tokens, "an accepted guess is a pass saved"
+            plain = await room.ask(9, GenerationRequest(PROMPT, 60, sampling=sampling, drafts=False))
+            saved = 1 - (out.times[-1] - out.times[0]) / (plain.times[-1] - plain.times[0])
+            assert saved > timings.accepted_tokens / 60 / 2, "an accepted guess saves most of a pass"
             await room.quiet()
 
     run(main)
@@ -160,13 +169,14 @@ def test_a_death_among_windows_changes_nothing(victim: int) -> None:
 
 
 def test_a_session_starts_from_what_rows_cost_the_one_before():
-    def first_guesses(row_cost):
-        drafts = NgramDrafts(row_cost)
-        drafts.learn(0, 0.03, 0.03)
-        guesses = drafts.propose([1, 2, 3, 4, 1, 2, 3], 8)
-        drafts.learn(len(guesses), 0.03 + 0.02 * len(guesses), 0.03 + 0.02 * len(guesses))
-        return guesses
+    def first_window(row_cost):
+        costs = PassCosts(row_cost)
+        learn(costs, 1, 0.03)
+        learn(costs, 1, 0.03)
+        window = costs.best(0.5, 0.0, pipelines=False).window
+        learn(costs, 1 + window, 0.03 + 0.02 * window)
+        return window
 
     shared = RowCost()
-    assert first_guesses(shared)
-    assert not first_guesses(shared)
+    assert first_window(shared)
+    assert not first_window(shared)

@@ -17,8 +17,8 @@ from meshd.inference.engine import Sampling  # noqa: E402
 from meshd.models.spec import open_folder, read_spec  # noqa: E402
 from meshd.vocabulary import LayerRange, ModelSpec  # noqa: E402
 from tests.chain.worker_room import WorkerRoom, worker_room  # noqa: E402
+from tests.fakes.drafts import ScriptedDrafts  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
-from tests.sim.chain_faults import ScriptedDrafts  # noqa: E402
 
 pytestmark = pytest.mark.torch
 

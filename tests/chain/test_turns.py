@@ -15,6 +15,7 @@ from meshd.vocabulary import Health, LayerRange
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
 from tests.copies.faults import spoil
 from tests.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
+from tests.fakes.drafts import ScriptedDrafts
 
 MARKS = HashText(None).template.turns
 TOKENS = 40
@@ -37,16 +38,8 @@ async def said(room, request, entry=ENTRY, **how):
     return (*request.prompt, *out.tokens), out.finished
 
 
-class HalfRightDrafts:
-    def __init__(self, rng):
-        self.rng, self.known = rng, []
-
-    def propose(self, ids, most):
-        if self.known[: len(ids)] != ids or len(self.known) < len(ids) + most:
-            self.known = [*ids, *reference(tuple(ids), TOKENS, LAYERS)]
-        return tuple(token ^ (self.rng.random() < 0.2) for token in self.known[len(ids) : len(ids) + most])
-
-    def learn(self, *_costs): ...
+def half_right(request, rng):
+    return ScriptedDrafts((*request.prompt, *reference(request.prompt, TOKENS, LAYERS)), rng, 0.8)
 
 
 @pytest.mark.parametrize("drafts", [False, True])
@@ -54,7 +47,7 @@ class HalfRightDrafts:
 @virtual
 async def test_only_the_last_token_of_the_history_is_computed(first, drafts):
     async with open_room() as room:
-        room.drafts = lambda _request: HalfRightDrafts(Random(len(first))) if drafts else None
+        room.drafts = lambda request: half_right(request, Random(len(first))) if drafts else None
         await three_stages(room)
         history, _ = await said(room, turn((), first), 9)
         for _ in range(4):
@@ -185,7 +178,7 @@ async def test_faults_at_any_turn_change_no_token(seed):
     rng, schedules, wrong = Random(seed), {}, []
     cuts = [rng.randrange(1, LAYERS) for _ in range(3)]
     async with room_of(*(LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))), WHOLE) as room:
-        room.drafts = lambda _request: HalfRightDrafts(rng)
+        room.drafts = lambda request: half_right(request, rng)
         watch_kernels(room, schedules, wrong)
         for number in range(1, 8):
             spoil(room.nodes[number].engine, rng, share=rng.choice([0.0, 0.1]))

@@ -11,7 +11,6 @@ from pathlib import Path
 import trio
 
 from meshd.chain.drafts import Drafts
-from meshd.chain.entry import NewDrafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
@@ -38,7 +37,7 @@ class WorkerRoom:
 
     def __init__(self, spec: ModelSpec, engines: Sequence[WorkerEngine], nursery: trio.Nursery) -> None:
         self.net = FakeNet()
-        self.drafts: NewDrafts | None = None
+        self.drafts = None
         self.engines = engines
         self._spec = spec
         self._nursery = nursery
@@ -78,13 +77,13 @@ class WorkerRoom:
                 served=ServedModel(LocalModel(self._spec), engine=engine),
                 planner=self._planner,
                 rng=random.Random(node),
-                drafts=self._new_drafts,
+                drafts=[self._new_drafts],
             )
             self._services.append(service)
             await self._nursery.start(service.run)
             self._nursery.start_soon(self._serve, service, links)
 
-    def _new_drafts(self, request: GenerationRequest) -> Drafts | None:
+    def _new_drafts(self, request: GenerationRequest, _wake) -> Drafts | None:
         return self.drafts(request) if self.drafts else None
 
     async def _serve(self, service: ChainService, links: FakeLinks) -> None:

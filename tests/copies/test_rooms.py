@@ -20,6 +20,7 @@ from meshd.inference.hash_engine import HashEngine, reference
 from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, spec
 from tests.copies.faults import FAULTS, spoil
+from tests.fakes.drafts import ScriptedDrafts
 
 FRONT, BACK, WHOLE = LayerRange(0, 6), LayerRange(6, 12), LayerRange(0, 12)
 PROMPT = tuple(Random(1).randbytes(700))
@@ -333,24 +334,13 @@ async def test_a_copy_starts_from_an_earlier_one_that_the_engine_has_not_evicted
         assert counters["copy_sent_bytes"] < 1.3 * before
 
 
-class HalfRightDrafts:
-    def __init__(self, rng):
-        self.rng = rng
-
-    def propose(self, ids, most):
-        return tuple(token + (self.rng.random() < 0.3) for token in RIGHT[len(ids) - len(PROMPT) :][: min(most, 4)])
-
-    def learn(self, *_):
-        pass
-
-
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(12, 500))])
 @virtual
 async def test_any_faults_under_drafts_and_spoilt_copies_change_no_token(seed):
     rng = Random(seed)
     cuts = [rng.randrange(1, LAYERS) for _ in range(3)]
     async with room_of(*(LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))), WHOLE) as room:
-        room.drafts = lambda _request: HalfRightDrafts(rng)
+        room.drafts = lambda _request: ScriptedDrafts((*PROMPT, *RIGHT), rng, 0.7)
         for number in range(1, 8):
             spoil(room.nodes[number].engine, rng, share=rng.choice([0.0, 0.1]))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from meshd.chain.request import GenerationRequest
@@ -11,6 +11,7 @@ from meshd.errors import Busy, DeadlineExceeded, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
+from tests.fakes.drafts import ScriptedDrafts
 from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
 LAYERS = 6
@@ -30,24 +31,6 @@ class Tally:
     rejected: int = 0
     cached: int = 0
     worst_stall_s: float = 0.0
-
-
-class ScriptedDrafts:
-    """Guesses, right and wrong at random: the rehearsal model never repeats itself."""
-
-    def __init__(self, ids: Sequence[int], rng: random.Random) -> None:
-        self._ids = ids  # as they will be
-        self._rng = rng
-
-    def propose(self, ids: Sequence[int], most: int) -> tuple[int, ...]:
-        rng = self._rng
-        right = self._ids[len(ids) : len(ids) + min(most, rng.randrange(9))]
-        return tuple(token if rng.random() < 0.75 else rng.randrange(256) for token in right)
-
-    def learn(self, guesses: int, elapsed_s: float, compute_s: float) -> None:
-        assert elapsed_s >= 0.0
-        assert compute_s >= 0.0
-        assert 0 <= guesses <= 8
 
 
 class Schedule:
@@ -70,6 +53,8 @@ class Schedule:
         room.add(5, LayerRange(2 * third, LAYERS))
         room.add(6, self.rng.choice([LayerRange(0, LAYERS), LayerRange(1, LAYERS - 1), LayerRange(0, third)]))
         room.add(7, LayerRange(third + 1, LAYERS), arith="other")
+        room.row_share = self.rng.choice([0.0, 0.3, 1.0])  # wide steps, or many narrow ones
+        room.nodes[node_id(5)].pipelines = self.rng.random() < 0.8
         self.fragile = [4, 5, 6, 7] if calm else [2, 3, 4, 5, 6, 7]
 
     def run(self, faults: int) -> Tally:
@@ -117,7 +102,7 @@ class Schedule:
             request = replace(request, forced=tuple(want[: rng.randrange(1, n)]))
         self.tally.requests += 1
         try:
-            drafts = ScriptedDrafts((*prompt, *want), rng) if rng.random() < 0.8 else None
+            drafts = [ScriptedDrafts((*prompt, *want), rng)] if rng.random() < 0.8 else []
             one = self.room.request(ENTRY, request, drafts=drafts)
         except StageUnavailable:
             assert not self.calm, "layers are there and no route was found"
@@ -229,9 +214,9 @@ class Schedule:
         assert one.ended <= one.began + one.deadline_s + 1.0, "ended past its deadline"
         self.tally.recoveries += len(one.core.recoveries)
         self.tally.cached += one.core.cached
-        self.tally.accepted += one.core.accepted
-        self.tally.rejected += one.core.drafted - one.core.accepted
-        assert 0 <= one.core.accepted <= one.core.drafted
+        self.tally.accepted += one.core.pipeline.accepted
+        self.tally.rejected += one.core.pipeline.proposed - one.core.pipeline.accepted
+        assert 0 <= one.core.pipeline.accepted <= one.core.pipeline.proposed
         stalls = [b - a for a, b in zip([one.began, *one.token_times], one.token_times, strict=False)]
         self.tally.worst_stall_s = max([self.tally.worst_stall_s, *stalls])
         if one.finished:

@@ -13,15 +13,31 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from meshd.chain.drafts import Drafts
-from meshd.chain.effects import Begin, Compute, Emit, Fail, Failover, Finish, Forget, ReadLog, Recovered, Send, Watch
+from msgspec import structs
+
+from meshd.chain.effects import (
+    Abort,
+    Begin,
+    Compute,
+    Emit,
+    Fail,
+    Failover,
+    Finish,
+    Forget,
+    ReadLog,
+    Recovered,
+    Send,
+    Watch,
+)
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
-from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply
+from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
+from meshd.chain.pipeline import Speculation
 from meshd.chain.recovery import DirectoryReplicas
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, MeshdError, NeedRows, RangeNotHeld
+from meshd.inference.engine import Ran
 from meshd.inference.hash_engine import HashSessions, HashStage
 from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer, SessionId
 from tests.fakes.planner import FakePlanner
@@ -52,6 +68,8 @@ class SimNode:
     generation: int = 1
     draining: bool = False
     arith: str = "hash"
+    pipelines: bool = True
+    aborted: set[tuple[int, int]] = field(default_factory=set)  # epoch and ticket
     inbox: list[Callable[[], None]] = field(default_factory=list)
     forgotten: Counter[SessionId] = field(default_factory=Counter)
     wake_at: float = math.inf
@@ -97,6 +115,7 @@ class SimRoom:
         self.events: deque[tuple[float, tuple[object, ...]]] = deque(maxlen=4000)
         self.messages: Counter[str] = Counter()
         self.latency_s = 0.0005
+        self.row_share = 0.0  # what a further row costs, as a share of the first
         self.lossy: Callable[[], list[float]] | None = None  # delays of the copies of one message; empty: lost
         self.cuts: set[tuple[NodeId, NodeId]] = set()
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
@@ -245,7 +264,7 @@ class SimRoom:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def request(self, entry: int, request: GenerationRequest, *, drafts: Drafts | None = None) -> Running:
+    def request(self, entry: int, request: GenerationRequest, *, drafts=()) -> Running:
         number = len(self.running) + 1
         session = SessionId(f"{self.rng.getrandbits(96):024x}{number:08x}")
         planned = self.planner.choose(self.directory, DIGEST, self.num_layers, pinned=request.pinned, now=self.now)
@@ -258,7 +277,7 @@ class SimRoom:
             route=planned.hops,
             replicas=DirectoryReplicas(self.planner, lambda: self.directory, DIGEST, planned.hops),
             now=self.now,
-            drafts=drafts,
+            speculation=Speculation(drafts, lambda node: self.nodes[node].pipelines),
         )
         one = Running(core, node_id(entry), self.now, request.deadline_s or 1e9)
         self.running[session] = one
@@ -396,6 +415,8 @@ class SimRoom:
                     self._send(node, effect)
                 case Begin() | Compute() | ReadLog():
                     self._work(node, effect)
+                case Abort():
+                    self.nodes[node].aborted.add((self.nodes[node].epoch, effect.ticket))
                 case Forget():
                     self.nodes[node].forgotten[effect.session] += 1  # what is under way for it is cancelled
                     sessions = self.nodes[node].sessions
@@ -406,12 +427,17 @@ class SimRoom:
         one = self.nodes[node]
         epoch, forgotten, delay = one.epoch, one.forgotten[job.session], 0.0
         if not isinstance(job, ReadLog):
-            delay = one.step_s * self.rng.uniform(0.8, 1.2)
+            rows = job.run.n if isinstance(job, Compute) else 1
+            delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))
 
         def settle() -> None:
             if one.epoch != epoch or one.sessions is None or one.forgotten[job.session] != forgotten:
                 return
+            if isinstance(job, Compute) and (epoch, job.ticket) in one.aborted:
+                return
             outcome = _outcome(one.sessions, job, self.now)
+            if isinstance(outcome, Ran):
+                outcome = structs.replace(outcome, compute_ms=1000 * delay)
             self._hop_effects(node, one.hops.settle(job, outcome, self.now))
             self._wake_hops(one)
 
@@ -446,7 +472,7 @@ class SimRoom:
             self.at(at, arrive)
 
     def _deliver(self, source: NodeId, to: NodeId, message: ChainMessage) -> None:
-        if isinstance(message, Reply | Lost | Progress | Opened) or (
+        if isinstance(message, Reply | Lost | Progress | Opened | Skipped) or (
             isinstance(message, Need) and message.origin is None
         ):
             one = self.running.get(message.session)

@@ -1,0 +1,157 @@
+"""What a pass through a route costs, and which use of guesses follows from that. Pure. Times are seconds.
+
+Guesses can go beside the last token in one step (*width*), or in further steps right behind it (*depth*). Width pays where a
+further row is cheap, as on a GPU or over a slow link. Depth pays where stages would otherwise wait for each other.
+
+If a guess is right with the chance q, there are ``1 / (1 - q)`` tokens from one wrong guess to the next. They take one whole
+pass, and then one *interval* for each further step that holds. The interval is the longest of: the slowest stage's time, the
+time to guess a step, and a pass divided by the depth. With a depth of 1 this is the usual formula of speculative decoding.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from meshd.chain.messages import MAX_GUESS, Trace
+
+MAX_WINDOW: Final = 8  # guesses beside one token
+WORTHWHILE: Final = 1.08
+LONGEST_WAIT_S: Final = 0.2  # for the guesses of a window
+_CHEAP_ROW: Final = 0.03  # assumed at first, so that rows are tried and thereby measured
+_TRIAL_ROWS: Final = 3
+_DEAR_ROW: Final = 0.8  # at this share, text that surely repeats is still guessed
+_STEP_S: Final = 0.0005  # what the daemons need for a step
+_SUREST: Final = 0.98
+_NEWEST: Final = 0.2
+_FORGIVEN: Final = 0.02  # of a slowdown, with every pass that runs alone
+
+
+class GuessPlan(NamedTuple):
+    """A use of guesses: ``window`` of them beside the last token, and steps of ``width`` behind it until ``depth`` steps are
+    under way. ``gain`` is the expected speed as a multiple of that without guesses."""
+
+    gain: float = 1.0
+    window: int = 0
+    width: int = 0
+    depth: int = 1
+
+
+PLAIN: Final = GuessPlan()
+
+
+@dataclass(slots=True)
+class RowCost:
+    """What a further row last cost, as a share of the first; None before it was measured. An entry's sessions start from it, so
+    that only the first pays to find out that rows are dear."""
+
+    share: float | None = None
+
+
+@dataclass(slots=True)
+class _StageTimes:
+    """What one row takes in all stages together, and in the slowest."""
+
+    total_s: float
+    slowest_s: float
+
+    def approach(self, other: _StageTimes, weight: float) -> None:
+        self.total_s += weight * (other.total_s - self.total_s)
+        self.slowest_s += weight * (other.slowest_s - self.slowest_s)
+
+
+class PassCosts:
+    """The measured costs of one answer's passes.
+
+    Stages that share cores or memory slow each other down, so passes that overlap are measured apart from those that run alone.
+    """
+
+    def __init__(self, row_cost: RowCost) -> None:
+        self._row_cost = row_cost
+        self._row_share: float | None = None
+        self._link_s: float | None = None
+        self._alone: _StageTimes | None = None
+        self._overlapped: _StageTimes | None = None
+        self._single_rows = 0  # passes of one row so far
+        self._others = 0
+
+    def learn(self, trail: Sequence[Trace], elapsed_s: float, rows: int, *, overlapped: bool) -> None:
+        """Record a pass of ``rows``. ``overlapped``: another step of the answer was under way at the same time."""
+        self._others = max(trace.others for trace in trail)
+        self._link_s = _newer(self._link_s, max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0))
+        computed = [trace.compute_ms / 1000.0 for trace in trail]
+        times = _StageTimes(sum(computed), max(computed))
+        if rows == 1:
+            self._learn_row(times, overlapped=overlapped)
+            return
+        base = (self._overlapped if overlapped else None) or self._alone
+        if base is not None and base.total_s > 0.0 and not self._others:
+            self._row_share = _newer(self._row_share, max(0.0, times.total_s / base.total_s - 1.0) / (rows - 1))
+            self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
+
+    def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
+        self._single_rows += 1
+        if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
+            self._alone = times  # an answer's first row also pays for a new graph
+        elif not overlapped:
+            self._alone.approach(times, _NEWEST)
+            if self._overlapped is not None:
+                self._overlapped.approach(self._alone, _FORGIVEN)
+        else:
+            self._overlapped = self._overlapped or _StageTimes(self._alone.total_s, self._alone.slowest_s)
+            self._overlapped.approach(times, _NEWEST)
+
+    def best(self, chance: float, guess_s: float, *, pipelines: bool) -> GuessPlan:
+        """The fastest use of guesses that are right with ``chance`` and take ``guess_s`` each. Without ``pipelines``, the depth
+        is 1."""
+        chance = min(chance, _SUREST)
+        if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
+            return PLAIN
+        best, before = GuessPlan(WORTHWHILE), 0.0
+        widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else MAX_WINDOW + 1
+        for width in range(1, widest + 1):
+            plan = self._windows(self._alone, chance, guess_s, width)
+            if pipelines:
+                plan = max(plan, self._pipelined(self._alone, chance, guess_s, width))
+            if plan.gain < before and width > 2:
+                break
+            best, before = max(best, plan), plan.gain
+        return best if best.gain > WORTHWHILE else PLAIN
+
+    def _windows(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> GuessPlan:
+        wait_s = (width - 1) * guess_s * (1 + self._others)
+        if wait_s > LONGEST_WAIT_S:
+            return GuessPlan(0.0)
+        tokens = (1.0 - chance**width) / (1.0 - chance)
+        return GuessPlan(tokens * self._pass_s(alone, 1) / (wait_s + self._pass_s(alone, width)), width - 1)
+
+    def _pipelined(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> GuessPlan:
+        times = self._overlapped or alone
+        pass_s = self._pass_s(times, width)
+        interval_s = max(times.slowest_s * self._stretch(width) + _STEP_S, width * guess_s)
+        depth = min(math.ceil(pass_s / interval_s - 0.1), MAX_GUESS // width)
+        if self._others:  # half of its share, so that the stages stay mostly idle for the others' steps
+            depth //= 2 * (1 + self._others)
+        if depth < 2:
+            return GuessPlan(0.0)
+        interval_s = max(interval_s, pass_s / depth)
+        first = 1 if guess_s else width  # the last token does not wait for guesses that can follow it
+        first_s = self._pass_s(times, first)
+        taken_s = first_s + chance**first * (pass_s - first_s + interval_s / (1.0 - chance**width))
+        return GuessPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
+
+    def _pass_s(self, times: _StageTimes, rows: int) -> float:
+        return (self._link_s or 0.0) + _STEP_S + times.total_s * self._stretch(rows)
+
+    def _stretch(self, rows: int) -> float:
+        """How much longer ``rows`` take than one. Every answer that shares a stage waits for them, and none pays for a trial."""
+        share = self._row_cost.share if self._row_share is None else self._row_share
+        if share is None:
+            share = _DEAR_ROW if self._others else _CHEAP_ROW
+        return 1.0 + (rows - 1) * share * (1 + self._others)
+
+
+def _newer(old: float | None, new: float) -> float:
+    return new if old is None else old + _NEWEST * (new - old)

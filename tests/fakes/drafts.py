@@ -1,0 +1,23 @@
+"""Sources of guesses for tests: the rehearsal model never repeats itself, so prompt lookup finds nothing."""
+
+
+class ScriptedDrafts:
+    """Guesses the ``ids`` as they will be, each one right with the chance ``right``, and a random number at a time."""
+
+    source = "model"
+    guess_s = 0.0
+
+    def __init__(self, ids, rng, right=0.75):
+        self.ids, self.rng, self.right = ids, rng, right
+
+    def chance(self, ids, ahead):
+        return self.right
+
+    def propose(self, ids, ahead, most):
+        return self.guesses(len(ids) + len(ahead), min(most, self.rng.randrange(9)))
+
+    def guesses(self, at, count):
+        return tuple(token ^ (self.rng.random() >= self.right) for token in self.ids[at : at + count])
+
+    def close(self):
+        pass

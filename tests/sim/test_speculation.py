@@ -1,0 +1,85 @@
+"""Guesses in flight, in virtual time: what they gain in a quiet room, and that they cost nothing in a busy one."""
+
+from random import Random
+
+import pytest
+
+from meshd.chain.request import GenerationRequest
+from meshd.inference.hash_engine import reference
+from meshd.vocabulary import LayerRange
+from tests.fakes.drafts import ScriptedDrafts
+from tests.sim.chain_room import SimRoom, node_id
+
+LAYERS, TOKENS, PASS_S = 8, 200, 0.2
+PROMPT = tuple(b"Once upon a time")
+WANT = reference(PROMPT, TOKENS, LAYERS)
+
+
+class SteadyDrafts(ScriptedDrafts):
+    """Gives as many guesses as are wanted, and always the same one for a position."""
+
+    def __init__(self, right):
+        super().__init__((*PROMPT, *WANT), Random(1), right)
+        self.fixed = self.guesses(0, len(self.ids))
+
+    def propose(self, ids, ahead, most):
+        return self.fixed[len(ids) + len(ahead) :][:most]
+
+
+class FrozenDrafts(SteadyDrafts):
+    guess_s = 0.005
+
+    def propose(self, ids, ahead, most):
+        return ()
+
+
+def room_of(stages, *, latency_s=0.002, row_share=1.0):
+    room, size = SimRoom(LAYERS, 1), LAYERS // stages
+    room.latency_s, room.row_share = latency_s, row_share
+    for k in range(stages):
+        room.add(k + 1, LayerRange(k * size, (k + 1) * size), step_s=PASS_S / stages)
+    return room
+
+
+def speed(room, drafts, clients=1):
+    """As a multiple of one device's without guesses."""
+    answers = [room.request(1, GenerationRequest(PROMPT, TOKENS), drafts=drafts) for _ in range(clients)]
+    assert room.run(lambda: all(one.over for one in answers), 1000.0)
+    assert all(one.tokens == WANT and one.core.attempts == 1 for one in answers), room.trace(60)
+    return PASS_S * (TOKENS - 1) / (answers[0].token_times[-1] - answers[0].token_times[0])
+
+
+@pytest.mark.parametrize(
+    ("stages", "right", "least"),
+    [(2, 0.7, 1.4), (2, 0.87, 1.6), (4, 0.7, 1.7), (4, 0.87, 2.4), (8, 0.7, 2.0), (8, 0.87, 3.3)],
+)
+def test_every_stage_makes_an_answer_faster_although_rows_are_dear(stages, right, least):
+    assert speed(room_of(stages), [SteadyDrafts(right)]) >= least
+
+
+def test_slow_links_carry_many_guesses_at_once():
+    assert speed(room_of(4, latency_s=0.04), [SteadyDrafts(0.87)]) >= 2.5 * speed(room_of(4, latency_s=0.04), [])
+
+
+def test_one_node_takes_windows_only_where_rows_are_cheap():
+    assert speed(room_of(1, row_share=0.05), [SteadyDrafts(0.7)]) > 2.0
+    assert speed(room_of(1), [SteadyDrafts(0.7)]) > 0.95
+
+
+def test_a_route_with_a_released_node_gets_one_window_at_a_time():
+    room = room_of(4, row_share=0.05)
+    room.nodes[node_id(3)].pipelines = False
+    assert speed(room, [SteadyDrafts(0.7)]) > 1.8
+    assert not room.messages["Void"]
+    assert not any(getattr(words[-1], "speculative", False) for _, words in room.events)
+
+
+def test_a_full_room_sends_no_guesses():
+    room = room_of(4)
+    speed(room, [SteadyDrafts(0.7)], clients=8)
+    assert sum(one.core.pipeline.proposed for one in room.running.values()) < 8 * TOKENS / 50
+
+
+@pytest.mark.parametrize("stages", [1, 4])
+def test_an_answer_does_not_wait_long_for_guesses_that_never_come(stages):
+    assert speed(room_of(stages, row_share=0.05), [FrozenDrafts(0.7)]) > 0.6
