@@ -242,7 +242,10 @@ class HashSessions:
         self._used_bytes = 0
         self._masks = Masks(VOCABULARY, byte_table)
         self.copies = CopyStore(
-            stage.name, HashFormat(), lambda: self.kv_total_bytes - self._used_bytes - self.prefixes.used_bytes
+            stage.name,
+            HashFormat(),
+            lambda: self.kv_total_bytes - self._used_bytes - self.prefixes.used_bytes,
+            lambda *_: self.prefixes.release(1) > 0,
         )
 
     def __len__(self) -> int:
@@ -497,7 +500,7 @@ class HashEngine:
             layers,
             kv_bytes=kv_bytes,
             bytes_per_token_layer=max(1, spec.kv_bytes_per_token_layer),
-            prefixes=PrefixCache(cache_budget(kv_bytes, prefix_bytes, standby=False), prefix_ttl_s),
+            prefixes=PrefixCache(cache_budget(kv_bytes, prefix_bytes), prefix_ttl_s),
         )
         self._prefix_bytes, self._standby = prefix_bytes, False
         self.step_ms = step_ms
@@ -601,7 +604,7 @@ class HashEngine:
         self._sessions.drop(session, computed)
 
     def resize_kv(self, kv_bytes: int) -> None:
-        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))
+        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
         self._info = replace(self._info, kv_tokens=tokens_held(self._info.spec, self._info.layers, kv_bytes))
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
@@ -625,7 +628,7 @@ class HashEngine:
         return self._sessions.restore(ask, trio.current_time())
 
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
-        self._sessions.copies.end(session, keep=keep)
+        self._sessions.copies.end(session, trio.current_time(), keep=keep)
 
     def evict(self, session: SessionId, layers: LayerRange) -> None:
         """Forget one state, as memory pressure would (rehearsals and tests)."""

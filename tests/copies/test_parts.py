@@ -89,7 +89,7 @@ def test_the_pacer_uses_a_link_without_filling_its_queue(mbit, rtt_s, jitter_s):
 @given(st.integers(0, 70), st.binary(max_size=6), st.integers(0, 3))
 def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
     store, body = (
-        CopyStore("m", HashFormat(), lambda: MB),
+        CopyStore("m", HashFormat(), lambda: MB, lambda *_: False),
         sealed(["m", "s", [0, 2], [0, 1, [bytes(16)] * 2, bytes(16), []]])[32:],
     )
     body = body[:at] + junk + body[at + lost :]

@@ -80,7 +80,7 @@ def test_chunks_shrink_on_slow_devices_to_whole_blocks() -> None:
 
 def test_limits_without_room_for_both_kinds_are_refused() -> None:
     with pytest.raises(ValueError, match="room"):
-        BatchLimits(max_batch=1)
+        BatchLimits(max_batch=0)
 
 
 runs = st.lists(
@@ -143,3 +143,10 @@ def test_no_session_starves(decoders: int, prompts: int, batch: int) -> None:
         for s in batcher.take():
             last[owner[s.tag]] = now
         assert all(now - then <= bound for then in last.values())
+
+
+def test_with_one_place_decode_steps_and_chunks_take_turns():
+    batcher = Batcher(BatchLimits(max_batch=1))
+    batcher.offer("prompt", "a", start=0, n=256, emit=1)
+    batcher.offer("step", "b", start=9, n=1, emit=1)
+    assert [[piece.tag for piece in batcher.take()] for _ in range(3)] == [["prompt"], ["step"], ["prompt"]]

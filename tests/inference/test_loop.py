@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
@@ -29,8 +30,10 @@ from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker.rows import ArrayCodec, residual_untrusted
+from meshd.inference.worker.sampling import LogitSampler
 from meshd.inference.worker.sessions import SILENT_S
-from meshd.inference.worker.stage import Item, residual_untrusted
+from meshd.inference.worker.stage import Item
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -152,7 +155,15 @@ class Bench:
         self.desk = Desk()
         self.vitals = Vitals(lambda: self.now)
         settings = WorkerConfig(folder, WHOLE, **{"kv_budget_bytes": 100 * 1000, **config})
-        self.loop = Loop(cast(Any, self.stage), self.desk, settings, self.vitals, lambda: self.now)
+        self.loop = Loop(
+            cast(Any, self.stage),
+            self.desk,
+            settings,
+            self.vitals,
+            lambda: self.now,
+            codec=ArrayCodec(self.stage),
+            sampler=LogitSampler(Path(folder), VOCAB),
+        )
 
     def ask(self, message: Message) -> int:
         stream = self.desk.next_stream

@@ -20,8 +20,9 @@ from meshd.inference.torch_engine.kv import SessionState
 from meshd.inference.torch_engine.stage import TorchStage
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import StateRows
+from meshd.inference.worker.rows import ARRAY_DTYPES
 from meshd.inference.worker.scheduler import BLOCK_ROWS
-from meshd.inference.worker.stage import ARRAY_DTYPES, Array, Item
+from meshd.inference.worker.stage import Array, Item
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _AT_ONCE_BYTES: Final = 256 * MB

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -46,7 +47,7 @@ from meshd.inference.engine import (
 from meshd.inference.engines import engine_of
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
-from meshd.inference.worker.rpc import WorkerRpc
+from meshd.inference.worker.rpc import Caller, WorkerRpc
 from meshd.kv_budget import kv_bytes_for
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
@@ -135,91 +136,24 @@ def _mb(size_bytes: int) -> int:
     return -(-size_bytes // MB)
 
 
-class WorkerEngine:
-    """`Engine` backed by a worker process. Make it with `WorkerEngine.spawn`."""
+class WorkerClient(ABC):
+    """The calls of `Engine`, as messages to a worker's loop."""
 
-    def __init__(self, child: Child, link: WorkerRpc, info: EngineInfo) -> None:
-        self._child = child
+    def __init__(self, link: Caller, info: EngineInfo) -> None:
         self._link = link
         self._info = info
-        self._copied_bytes = 0  # copies of weights, which are paid from the KV budget
-        self._closing = False
-
-    @classmethod
-    async def spawn(
-        cls,
-        nursery: trio.Nursery,
-        folder: Path,
-        spec: ModelSpec,
-        layers: LayerRange,
-        *,
-        generation: int,
-        log: Callable[[str], None],
-        options: WorkerOptions | None = None,
-        progress: Callable[[float], None] = lambda _part: None,
-    ) -> WorkerEngine:
-        """Start a worker and load ``layers``; returns when they can be run. ``nursery`` holds its tasks, ``log`` gets its
-        stderr line by line, ``progress`` 0..1. Raises DoesNotFit, ModelRefused, EngineFailed."""
-        options = options or WorkerOptions()
-        config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
-        if not kind.installed:
-            raise ModelRefused(kind.missing(spec.dtype))
-        try:
-            child = await Child.start(nursery, kind.worker, environment=_environment(config, kind.spins), log=log)
-        except OSError as error:
-            raise EngineFailed(f"the engine worker did not start: {error}") from error
-        try:
-            link = WorkerRpc(child.stream)
-            nursery.start_soon(_serve, link, child)
-            loaded = await _load(child, link, config, progress)
-        except BaseException:
-            child.kill()
-            raise
-        info = EngineInfo(
-            spec=spec,
-            layers=layers,
-            dtype=loaded.dtype,
-            arith=loaded.arith,
-            deterministic=loaded.deterministic,
-            generation=generation,
-            layer_ms_1=loaded.layer_ms_1,
-            layer_ms_64=loaded.layer_ms_64,
-            warnings=loaded.warnings,
-            rewinds=loaded.rewinds,
-            layout=loaded.layout,
-            pairs=loaded.pairs,
-            version=loaded.version,
-            build=loaded.build,
-            threads=config.threads,
-            kv_tokens=loaded.kv_tokens,
-        )
-        engine = cls(child, link, info)
-        engine._copied_bytes = min(loaded.private_bytes, config.private_budget_bytes or 0)
-        if engine._copied_bytes:
-            engine.resize_kv(config.kv_budget_bytes)
-        return engine
 
     @property
     def info(self) -> EngineInfo:
         return self._info
 
     @property
-    def pid(self) -> int:
-        """The worker's process."""
-        return self._child.pid
+    @abstractmethod
+    def _alive(self) -> bool: ...
 
-    def health(self) -> EngineHealth:
-        health = self._link.health
-        if self._alive:
-            # Heartbeats come four times a second; longer silence counts as busy time.
-            silent_ms = (trio.current_time() - self._link.last_heard) * 1e3
-            return health if silent_ms < _SILENT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
-        return replace(health, alive=False, busy_ms=0.0, reason=self._why())
-
-    async def closed(self) -> str:
-        """Wait for the worker to exit; return the reason."""
-        await self._child.gone.wait()
-        return self._why()
+    @abstractmethod
+    def _why(self) -> str:
+        """The reason that the worker is gone."""
 
     def submit(self, run: Run, settle: Settle) -> Withdraw:
         try:
@@ -278,18 +212,6 @@ class WorkerEngine:
     async def _positions(self, request: Packed) -> int:
         return messages.Positions.read_untrusted(await self._call(request.message())).have
 
-    async def lend(self, ask: Lend) -> Lent:
-        return Lent.read_untrusted(await self._call(ask.message()))
-
-    async def borrow(self, ask: Borrow) -> Borrowed:
-        return Borrowed.read_untrusted(await self._call(ask.message()))
-
-    async def borrowed(self) -> Borrowed:
-        return Borrowed.read_untrusted(await self._call(messages.ReadBorrowed().message()))
-
-    def end_borrow(self) -> None:
-        self._notify(messages.EndBorrow())
-
     def drop(self, session: SessionId, computed: Computed | None = None) -> None:
         """Send the drop before returning, so the next call finds the memory freed and the prompt cached."""
         self._notify(messages.DropSession(session, computed))
@@ -303,7 +225,6 @@ class WorkerEngine:
                 with contextlib.suppress(BadFrame):
                     self._info = replace(self._info, kv_tokens=messages.Positions.read_untrusted(reply).have)
 
-        kv_bytes = max(kv_bytes - self._copied_bytes, kv_bytes // 4)
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
 
@@ -312,6 +233,112 @@ class WorkerEngine:
             return
         with contextlib.suppress(MeshdError):  # the session is then evicted later, as idle
             self._link.call(notice.message(), _nothing)
+
+    async def _call(self, message: Message) -> Message:
+        if not self._alive:
+            raise EngineFailed(f"the engine worker is gone: {self._why()}")
+        try:
+            return await self._link.ask(message)
+        except LinkLost:
+            raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
+
+
+class WorkerEngine(WorkerClient):
+    """`Engine` backed by a worker process. Make it with `WorkerEngine.spawn`."""
+
+    def __init__(self, child: Child, link: WorkerRpc, info: EngineInfo) -> None:
+        super().__init__(link, info)
+        self._child = child
+        self._rpc = link
+        self._copied_bytes = 0  # copies of weights, which are paid from the KV budget
+        self._closing = False
+
+    @classmethod
+    async def spawn(
+        cls,
+        nursery: trio.Nursery,
+        folder: Path,
+        spec: ModelSpec,
+        layers: LayerRange,
+        *,
+        generation: int,
+        log: Callable[[str], None],
+        options: WorkerOptions | None = None,
+        progress: Callable[[float], None] = lambda _part: None,
+    ) -> WorkerEngine:
+        """Start a worker and load ``layers``; returns when they can be run. ``nursery`` holds its tasks, ``log`` gets its
+        stderr line by line, ``progress`` 0..1. Raises DoesNotFit, ModelRefused, EngineFailed."""
+        options = options or WorkerOptions()
+        config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
+        if not kind.installed:
+            raise ModelRefused(kind.missing(spec.dtype))
+        try:
+            child = await Child.start(nursery, kind.worker, environment=_environment(config, kind.spins), log=log)
+        except OSError as error:
+            raise EngineFailed(f"the engine worker did not start: {error}") from error
+        try:
+            link = WorkerRpc(child.stream)
+            nursery.start_soon(_serve, link, child)
+            loaded = await _load(child, link, config, progress)
+        except BaseException:
+            child.kill()
+            raise
+        info = EngineInfo(
+            spec=spec,
+            layers=layers,
+            dtype=loaded.dtype,
+            arith=loaded.arith,
+            deterministic=loaded.deterministic,
+            generation=generation,
+            layer_ms_1=loaded.layer_ms_1,
+            layer_ms_64=loaded.layer_ms_64,
+            warnings=loaded.warnings,
+            rewinds=loaded.rewinds,
+            layout=loaded.layout,
+            pairs=loaded.pairs,
+            version=loaded.version,
+            build=loaded.build,
+            threads=config.threads,
+            kv_tokens=loaded.kv_tokens,
+        )
+        engine = cls(child, link, info)
+        engine._copied_bytes = min(loaded.private_bytes, config.private_budget_bytes or 0)
+        if engine._copied_bytes:
+            engine.resize_kv(config.kv_budget_bytes)
+        return engine
+
+    @property
+    def pid(self) -> int:
+        """The worker's process."""
+        return self._child.pid
+
+    def health(self) -> EngineHealth:
+        health = self._rpc.health
+        if self._alive:
+            # Heartbeats come four times a second; longer silence counts as busy time.
+            silent_ms = (trio.current_time() - self._rpc.last_heard) * 1e3
+            return health if silent_ms < _SILENT_MS else replace(health, busy_ms=max(health.busy_ms, silent_ms))
+        return replace(health, alive=False, busy_ms=0.0, reason=self._why())
+
+    async def closed(self) -> str:
+        """Wait for the worker to exit; return the reason."""
+        await self._child.gone.wait()
+        return self._why()
+
+    async def lend(self, ask: Lend) -> Lent:
+        return Lent.read_untrusted(await self._call(ask.message()))
+
+    async def borrow(self, ask: Borrow) -> Borrowed:
+        return Borrowed.read_untrusted(await self._call(ask.message()))
+
+    async def borrowed(self) -> Borrowed:
+        return Borrowed.read_untrusted(await self._call(messages.ReadBorrowed().message()))
+
+    def end_borrow(self) -> None:
+        self._notify(messages.EndBorrow())
+
+    def resize_kv(self, kv_bytes: int) -> None:
+        super().resize_kv(max(kv_bytes - self._copied_bytes, kv_bytes // 4))
 
     async def aclose(self) -> None:
         self._closing = True
@@ -323,14 +350,6 @@ class WorkerEngine:
 
     def _why(self) -> str:
         return "stopped" if self._closing else self._child.reason or "the link to the engine worker broke"
-
-    async def _call(self, message: Message) -> Message:
-        if not self._alive:
-            raise EngineFailed(f"the engine worker is gone: {self._why()}")
-        try:
-            return await self._link.ask(message)
-        except LinkLost:
-            raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
 
 
 async def _serve(link: WorkerRpc, child: Child) -> None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
-import numpy as np
-
-from meshd.errors import NeedRows
+from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
-from meshd.inference.worker.copy_store import Bytes, CopyStore, StateFormat, StateRows
+from meshd.inference.worker.copy_store import CopyStore, StateFormat, StateRows
 from meshd.inference.worker.messages import EndCopy, Positions
 from meshd.inference.worker.sessions import Sessions, State
 from meshd.inference.worker.stage import Stage
@@ -65,19 +65,40 @@ class RecurrentStage(Protocol):
         ...
 
 
-def all_finite(buffers: Iterable[Bytes], dtype: str) -> bool:
+def all_finite(buffers: Iterable[bytes | memoryview], dtype: str) -> bool:
     """Whether no value in ``buffers`` is NaN or infinite."""
+    import numpy as np  # noqa: PLC0415  # the daemon loads this module too
+
     kind, exponent = _EXPONENTS[dtype]
     return bool((np.frombuffer(b"".join(buffers), kind) & exponent).max(initial=0) != exponent)
 
 
 class WorkerCopies:
-    """Answers the calls in `KINDS`. Copies take only memory that sessions and the prefix cache leave."""
+    """Answers the calls in `KINDS`. Copies give way to sessions, and the prefix cache to copies of running answers."""
 
     def __init__(self, stage: CopyingStage, sessions: Sessions[State], digest: str) -> None:
         self._stage, self._sessions = stage, sessions
-        self.store = CopyStore(f"{digest} {stage.layout}", stage, self._room)
-        stage.before_growth = self.store.trim
+        self.store = CopyStore(f"{digest} {stage.layout}", stage, self._room, self._reclaim)
+        self._pool_grows = False
+        stage.before_growth = self._before_growth
+
+    def _before_growth(self) -> None:
+        self._pool_grows = True
+        self.store.trim()
+        self._pool_grows = False
+
+    def _reclaim(self, more: int, before: float) -> bool:
+        """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""
+        sessions, store = self._sessions, self.store
+        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.budget_bytes - sessions.used_bytes
+        pooled = store.used_bytes + more > sessions.budget_bytes - self._stage.pool_bytes
+        if hopeless or sessions.prefixes.oldest_use >= before or self._pool_grows or (pooled and before < math.inf):
+            return False
+        sessions.prefixes.release(1)
+        if pooled:
+            with suppress(Busy):  # the copy is then refused
+                self._stage.shrink()
+        return True
 
     def _room(self) -> int:
         """A copy is of use only if the session that is restored from it fits beside it."""
@@ -106,7 +127,7 @@ class WorkerCopies:
                 return Positions(self._restore(Restore.read_untrusted(message), now)).message()
             case _:
                 end = EndCopy.read_untrusted(message)
-                self.store.end(end.session, keep=end.keep)
+                self.store.end(end.session, now, keep=end.keep)
                 return None
 
     def _export(self, ask: Export) -> Exported:

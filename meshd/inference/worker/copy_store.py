@@ -12,6 +12,7 @@ never reads a size, type or position that a peer chose. Errors: BadTensor for a 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -98,8 +99,12 @@ class Copy:
     planes: dict[int, _Column] = field(default_factory=dict)  # by layer
     logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
     recurrent: set[int] = field(default_factory=set)
-    ended: bool = False
+    ended_at: float = math.inf
     nbytes: int = 0
+
+    @property
+    def ended(self) -> bool:
+        return self.ended_at < math.inf
 
     def reach(self, layers: LayerRange, start: int, end: int) -> int:
         """How far, up to ``end``, this copy can take a session of ``layers`` that has ``start`` positions."""
@@ -140,10 +145,15 @@ class Copy:
 
 
 class CopyStore:
-    """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now."""
+    """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now.
 
-    def __init__(self, model: str, form: StateFormat, room: Callable[[], int]) -> None:
-        self._model, self._form, self._room = model, form, room
+    ``reclaim(more, before)`` frees some cache that was last used before that time, if this helps copies to take ``more`` bytes.
+    """
+
+    def __init__(
+        self, model: str, form: StateFormat, room: Callable[[], int], reclaim: Callable[[int, float], bool]
+    ) -> None:
+        self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
         self._copies: dict[SessionId, Copy] = {}  # oldest first
 
     @property
@@ -154,6 +164,11 @@ class CopyStore:
     def largest_bytes(self) -> int:
         """The size of the largest copy that still grows."""
         return max((copy.nbytes for copy in self._copies.values() if not copy.ended), default=0)
+
+    @property
+    def growing_bytes(self) -> int:
+        """The size of all copies that still grow."""
+        return sum(copy.nbytes for copy in self._copies.values() if not copy.ended)
 
     def get(self, session: SessionId) -> Copy | None:
         return self._copies.get(session)
@@ -189,7 +204,7 @@ class CopyStore:
     def begin(self, ask: BeginCopy) -> int:
         """Make or reopen a copy; return the position from which it lacks rows."""
         copy = self._copies.setdefault(ask.session, Copy())
-        copy.ended = False
+        copy.ended_at = math.inf
         base = self._copies.get(ask.base or ask.session, copy)
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
             if layer not in copy.planes or not copy.planes[layer].end:
@@ -228,30 +243,34 @@ class CopyStore:
         copy.measure()
         return end
 
-    def end(self, session: SessionId, *, keep: bool) -> None:
+    def end(self, session: SessionId, now: float, *, keep: bool) -> None:
         """No more pieces will come. A copy that is kept gives way to those that still grow."""
         copy = self._copies.pop(session, None)
         if copy is not None and keep:
-            copy.ended = True
+            copy.ended_at = now
             self._copies[session] = copy
 
     def used(self, session: SessionId) -> None:
         """The session was restored. When several take over at once, its copy is the first to give way."""
         if copy := self._copies.get(session):  # else it gave way to the session already
             self._copies = {session: copy, **self._copies}
-            copy.ended = True
+            copy.ended_at = -math.inf
 
     def trim(self) -> None:
         """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
-        while not self._make_room(0) and self._copies:
+        while not self._make_room(0):
             self._copies.popitem()
 
     def _make_room(self, more: int) -> bool:
-        over = self.used_bytes + more - self._room()
-        for session in [session for session, copy in self._copies.items() if copy.ended] if over > 0 else ():
-            if over > 0:
-                over -= self._copies.pop(session).nbytes
-        return over <= 0
+        """Ended copies and the cache give way together, the least recently used first."""
+        while self._copies and self.used_bytes + more > self._room():
+            session, oldest = min(self._copies.items(), key=lambda item: item[1].ended_at)
+            if self._reclaim(more, oldest.ended_at):
+                continue
+            if not oldest.ended:
+                return False
+            del self._copies[session]
+        return True
 
     def _checked_untrusted(self, ask: StorePiece) -> StateRows:
         body = memoryview(ask.piece)[_HASH_BYTES:]

@@ -1,7 +1,7 @@
 """The main loop of an engine worker: receive calls, schedule a tick, compute it, reply.
 
 Owns the runs in progress, and joins `scheduler.py` (order), `sessions.py` (memory) and the stage (arithmetic). All
-worker engines share it, so rows are numpy arrays (`stage.py`).
+engines share it. The rehearsal model runs it within the daemon, so it must not import numpy (see `stage.RowCodec`).
 
 A lone session over the whole model runs one step ahead: the sampled token is computed during its round trip to the entry. This
 changes only the timing.
@@ -19,13 +19,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Protocol, cast
 
-import numpy as np
-
 from meshd import system
-from meshd.dtypes import DTYPES
 from meshd.errors import (
     BadFrame,
     BadTensor,
@@ -38,7 +34,6 @@ from meshd.errors import (
     RangeNotHeld,
 )
 from meshd.inference.engine import (
-    BeginCopy,
     Choice,
     Opening,
     Ran,
@@ -49,14 +44,10 @@ from meshd.inference.engine import (
 from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
-from meshd.inference.worker.masks import Masks, MaskVocabulary
-from meshd.inference.worker.picture_rows import embedded_untrusted
 from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
-from meshd.inference.worker.sampling import draw, draw_guided
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
-from meshd.inference.worker.stage import Array, Item, PairingStage, Stage, ids_untrusted, residual_untrusted, row_bytes
-from meshd.inference.worker.suppression import suppressed_ids, without
+from meshd.inference.worker.stage import Array, Item, PairingStage, RowCodec, Sampler, Stage
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -71,7 +62,7 @@ class Answers(Protocol):
 
     @property
     def waiting(self) -> int: ...
-    def take(self, timeout_s: float) -> Sequence[WorkerCall | Withdrawn]: ...
+    def take(self, timeout_s: float, /) -> Sequence[WorkerCall | Withdrawn]: ...
     def reply(self, number: int, message: Message | None = None) -> None: ...
     def fail(self, number: int, error: Exception) -> None: ...
     def corked(self) -> AbstractContextManager[None]: ...
@@ -102,7 +93,10 @@ class _Ahead:
 
 
 class Loop:
-    """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured."""
+    """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured.
+
+    A chunk of fewer than ``fewest_rows`` would take no less time.
+    """
 
     def __init__(
         self,
@@ -112,7 +106,10 @@ class Loop:
         vitals: Vitals,
         clock: Callable[[], float] = time.perf_counter,
         *,
+        codec: RowCodec,
+        sampler: Sampler,
         ms_64: float = 0.0,
+        fewest_rows: int = 0,
         copying: bool = False,
     ) -> None:
         self._stage = stage
@@ -120,10 +117,12 @@ class Loop:
         self._context = config.context
         self._prefill_rows = config.prefill_rows
         self._ms_64 = ms_64
+        self._fewest_rows = fewest_rows
         self._vitals = vitals
         self._clock = clock
         self._ends = stage.num_layers
-        self._dtype = DTYPES[stage.dtype].wire
+        self._codec = codec
+        self._sampler = sampler
         self._batcher: Batcher[int] = Batcher(
             BatchLimits(
                 max_batch=config.max_batch,
@@ -132,8 +131,6 @@ class Loop:
                 max_queue=config.max_queue,
             )
         )
-        self._masks = Masks(stage.vocab_size, lambda: _token_table(Path(config.folder), stage.vocab_size))
-        self._suppressed = suppressed_ids(Path(config.folder), stage.vocab_size)
         self._window = BatchWindow()
         self._most_bytes = 0  # peak session memory since the last trim
         self._runs: dict[int, _Running] = {}
@@ -141,9 +138,9 @@ class Loop:
         self._ahead: _Ahead | None = None
         self._stateless: deque[WorkerCall] = deque()
         self._facts = (config.digest, stage.arith)
-        self._prefix_bytes, self._standby = config.prefix_bytes if stage.packs or stage.checkpoints else 0, False
+        self._prefix_bytes = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         prefixes: PrefixCache[Prompt[State]] = PrefixCache(
-            cache_budget(config.kv_budget_bytes, self._prefix_bytes, standby=False), config.prefix_ttl_s
+            cache_budget(config.kv_budget_bytes, self._prefix_bytes), config.prefix_ttl_s
         )
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
         self._copies = (
@@ -153,7 +150,32 @@ class Loop:
     def turn(self) -> None:
         """Take what arrived, compute one tick, answer. Raises EOFError when the daemon is gone."""
         self._listen()
+        self.expire()
+        self.work()
+
+    @property
+    def busy(self) -> bool:
+        """True while a call waits for `work`."""
+        return bool(self._runs or self._stateless)
+
+    def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
+        """Queue the calls that need computing, and answer the others."""
+        for arrival in arrivals:
+            if isinstance(arrival, Withdrawn):
+                self._withdraw(arrival.number)
+            else:
+                self._accept(arrival)
+
+    def wait_s(self) -> float:
+        """How long the batch window stays open for more steps."""
+        return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
+
+    def expire(self) -> None:
+        """Forget the sessions and cached prefixes whose time is over."""
         self._sessions.expire(self._clock(), {running.run.session for running in self._runs.values()})
+
+    def work(self) -> None:
+        """Compute one tick, and answer the calls that it completes."""
         self._vitals.begin()
         try:
             tokens = self._tick()
@@ -166,17 +188,13 @@ class Loop:
 
     def _listen(self) -> None:
         """Accept calls until the batch window closes."""
-        idle = not self._runs and not self._stateless
+        idle = not self.busy
         arrivals = self._answers.take(_IDLE_TURN_S if idle else 0.0)
         if idle and not arrivals:
             self._rest()
         while True:
-            for arrival in arrivals:
-                if isinstance(arrival, Withdrawn):
-                    self._withdraw(arrival.number)
-                else:
-                    self._accept(arrival)
-            wait_s = self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
+            self.receive(arrivals)
+            wait_s = self.wait_s()
             arrivals = self._answers.take(wait_s) if wait_s > 0.0 else ()
             if not arrivals:
                 return
@@ -189,7 +207,7 @@ class Loop:
         step_ms = window.step_s * 1e3 if company and window.step_s else None
         decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
-        slices = self._batcher.take(most, decoding)
+        slices = self._batcher.take(max(most, self._fewest_rows), decoding)
         if not slices:
             return 0
         short = self._batcher.limits.short_rows
@@ -291,16 +309,14 @@ class Loop:
         ):
             # A failover sends the step again, and a recurrent state could go back only to a checkpoint.
             last = session.latest[1]
-        if last is None or last.drawn != (run.sampling is not None) or not np.array_equal(last.row, rows):
+        if last is None or last.drawn != (run.sampling is not None) or last.row != self._codec.to_bytes(rows):
             return None
         return last.output
 
     def _rows(self, layers: LayerRange, body: bytes, n: int) -> Array:
         if layers.start == 0:
-            if len(body) > 4 * n:
-                return embedded_untrusted(body, n, self._stage)
-            return ids_untrusted(body, n, self._stage.vocab_size)
-        return residual_untrusted(body, n, self._stage.hidden_size, self._dtype)
+            return self._codec.ids_untrusted(body, n)
+        return self._codec.residual_untrusted(body, n)
 
     def _check_held(self, layers: LayerRange) -> None:
         held = self._stage.layers
@@ -330,29 +346,27 @@ class Loop:
             self._fail(number, NeedRows(0))
         self._void_ahead()
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
-        self._masks.drop(session)
+        self._sampler.drop(session)
+        self._trim_copies()
         self._answers.reply(call.number)
 
     def _resize(self, call: WorkerCall) -> None:
         kv_bytes = messages.ResizeKv.read_untrusted(call.message).kv_bytes
-        self._set_budget(kv_bytes)
+        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
         self._stage.resize_kv(kv_bytes)
         self._sessions.recharge()
-        if self._copies is not None:
-            self._copies.store.trim()
+        self._trim_copies()
         tokens = most_tokens(self._stage.state(self._stage.layers), kv_bytes)
         self._answers.reply(call.number, messages.Positions(tokens).message())
-
-    def _set_budget(self, kv_bytes: int) -> None:
-        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes, standby=self._standby))
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
         if call.message.kind == Restore.KIND:
             self._void_ahead()
-        elif call.message.kind == BeginCopy.KIND and not self._standby:
-            self._standby = True
-            self._set_budget(self._sessions.budget_bytes)
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
+
+    def _trim_copies(self) -> None:
+        if self._copies is not None:
+            self._copies.store.trim()
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)
@@ -360,7 +374,7 @@ class Loop:
         if found is None:
             raise NeedRows(0)
         rows = self._stage.boundary(found.state, ask.start, ask.start + ask.n)
-        self._answers.reply(call.number, messages.Rows(row_bytes(rows)).message())
+        self._answers.reply(call.number, messages.Rows(self._codec.to_bytes(rows)).message())
 
     def _withdraw(self, number: int) -> None:
         self._batcher.remove(number)
@@ -391,7 +405,7 @@ class Loop:
         session = self._sessions.get(run.session, run.layers)
         if run.layers.start or session is None or not run.prompt_len <= position < session.tokens - 1:
             return 0
-        token = np.array([drawn.choices[0].token], np.int64)
+        token = self._codec.ids_untrusted(drawn.choices[0].token.to_bytes(4, "little"), 1)
         item = Item(session.state, position, 1, 1, run.prompt_len, token, spans=run.spans)
         began = self._clock()
         try:
@@ -446,8 +460,7 @@ class Loop:
                 self._fail(piece.tag, error)
         if not ready:
             return 0
-        if self._copies is not None:
-            self._copies.store.trim()
+        self._trim_copies()
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
@@ -500,28 +513,29 @@ class Loop:
         if piece.emit:
             row = running.rows[end - 1 : end]
             self._sessions.remember(
-                run.session, run.layers, run.start + end - 1, lambda: _last_row(row, output[-1:], run)
+                run.session, run.layers, run.start + end - 1, lambda: self._last_row(row, output[-1:], run)
             )
             if not self._stage.packs and (session := self._sessions.get(run.session, run.layers)):
-                session.latest = run.start + end - 1, _last_row(row, output[-1:], run)
+                session.latest = run.start + end - 1, self._last_row(row, output[-1:], run)
             self._put_out(running, output, run.start + end)
         if piece.last:
             self._answer(piece.tag, running)
 
+    def _last_row(self, row: Array, output: Array, run: Run) -> LastRow:
+        """Copy both rows, which are views into a whole batch's arrays."""
+        came = self._codec.to_bytes(row)
+        return LastRow(came, output.copy(), run.sampling is not None, len(came) + self._codec.size_bytes(output))
+
     def _put_out(self, running: _Running, output: Array, end: int) -> None:
         """``output`` are the rows before position ``end``."""
         run = running.run
-        if run.constraint is not None:
-            for position, row in enumerate(without(output, self._suppressed), end - len(output) + 1):
-                running.choices.append(draw_guided(row, position, run, running.choices, self._masks))
-        elif run.sampling is not None:
-            history = (*run.history, *(choice.token for choice in running.choices))
-            running.choices += draw(without(output, self._suppressed), end - len(output) + 1, run.sampling, history)
+        if run.sampling is not None or run.constraint is not None:
+            running.choices += self._sampler.choices(run, output, end - len(output) + 1, running.choices)
         else:
             running.emitted.append(output)
 
     def _answer(self, number: int, running: _Running) -> None:
-        rows = b"".join(map(row_bytes, running.emitted))
+        rows = b"".join(map(self._codec.to_bytes, running.emitted))
         waited_ms = ((running.began or running.arrived) - running.arrived) * 1e3
         ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch)
         self._vitals.runs += 1
@@ -537,23 +551,21 @@ class Loop:
                 messages.LmHead.KIND: self._lm_head,
             }
             rows = compute[call.message.kind](call.message)
-            self._answers.reply(call.number, messages.Rows(row_bytes(rows)).message())
+            self._answers.reply(call.number, messages.Rows(self._codec.to_bytes(rows)).message())
         except Exception as error:  # noqa: BLE001  # as in _accept
             self._fail(call.number, error)
 
     def _embed(self, message: Message) -> Array:
         ask = messages.Embed.read_untrusted(message)
         _check_rows(ask.n, self._context or _MAX_STATELESS_ROWS)
-        return self._stage.embed(ids_untrusted(ask.rows, ask.n, self._stage.vocab_size))
+        return self._stage.embed(self._codec.ids_untrusted(ask.rows, ask.n))
 
     def _forward(self, message: Message) -> Array:
         ask = messages.Forward.read_untrusted(message)
         _check_rows(ask.n, self._context or _MAX_STATELESS_ROWS)
         self._check_held(ask.layers)
         if ask.embedded:
-            return self._stage.forward(
-                ask.layers, residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype)
-            )
+            return self._stage.forward(ask.layers, self._codec.residual_untrusted(ask.rows, ask.n))
         return self._stage.forward(ask.layers, self._rows(ask.layers, ask.rows, ask.n))
 
     def _lm_head(self, message: Message) -> Array:
@@ -561,20 +573,9 @@ class Loop:
             raise RangeNotHeld("the model's head is not loaded here", held=self._stage.layers)
         ask = messages.LmHead.read_untrusted(message)
         _check_rows(ask.n, most_rows(self._stage.vocab_size))
-        return self._stage.lm_head(residual_untrusted(ask.rows, ask.n, self._stage.hidden_size, self._dtype))
-
-
-def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
-    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
-
-    return Encoder(folder).table(vocab_size)
+        return self._stage.lm_head(self._codec.residual_untrusted(ask.rows, ask.n))
 
 
 def _check_rows(n: int, most: int) -> None:
     if n > most:
         raise BadFrame(f"n: {n} rows, where at most {most} are allowed")
-
-
-def _last_row(row: Array, output: Array, run: Run) -> LastRow:
-    """Copy both rows, which are views into a whole batch's arrays."""
-    return LastRow(row.copy(), output.copy(), run.sampling is not None, row.nbytes + output.nbytes)

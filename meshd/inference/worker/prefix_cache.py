@@ -16,6 +16,7 @@ raises.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -72,12 +73,9 @@ def usable_tokens(ids: bytes) -> int:
     return max(0, len(ids) // ID_BYTES - 1)
 
 
-def cache_budget(kv_bytes: int, asked_bytes: int | None, *, standby: bool) -> int:
-    """The most of a KV budget that the cache may take while sessions leave it free. Unless the operator asked for a size, that is
-    all of it, or half on a ``standby``, which also keeps the copies of other nodes' sessions."""
-    if asked_bytes is not None:
-        return min(kv_bytes, asked_bytes)
-    return kv_bytes // 2 if standby else kv_bytes
+def cache_budget(kv_bytes: int, asked_bytes: int | None) -> int:
+    """The most of a KV budget that the cache may take while answers leave it free: all, unless the operator asked for less."""
+    return kv_bytes if asked_bytes is None else min(kv_bytes, asked_bytes)
 
 
 @dataclass(slots=True)
@@ -104,6 +102,11 @@ class PrefixCache(Generic[Kept]):
     def keeps(self) -> bool:
         """False if the cache is disabled."""
         return self._budget_bytes > 0
+
+    @property
+    def oldest_use(self) -> float:
+        """When the entry that would go next was last used; infinite without one."""
+        return next((entry.used_at for entry in self._entries.values()), math.inf)
 
     def resize(self, budget_bytes: int) -> None:
         """Change the budget, and evict what exceeds it."""

@@ -13,7 +13,6 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -21,15 +20,13 @@ from meshd import device, system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
+from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.sessions import most_tokens
+from meshd.inference.worker.stage import Stage
 from meshd.inference.worker.threads import ThreadGovernor
 
-if TYPE_CHECKING:
-    from meshd.inference.worker.loop import Loop
-    from meshd.inference.worker.stage import Stage
-
 Progress = Callable[[float], None]
-Load = Callable[[messages.WorkerConfig, Progress], "tuple[Stage, messages.Loaded]"]
+Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage, messages.Loaded]]
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
@@ -89,9 +86,18 @@ def _wait_for_end(link: WorkerLink) -> None:
 def _loop(
     stage: Stage, loaded: messages.Loaded, link: WorkerLink, config: messages.WorkerConfig, vitals: Vitals
 ) -> Loop:
-    from meshd.inference.worker.loop import Loop  # noqa: PLC0415  # brings numpy: as above
+    from meshd.inference.worker import rows, sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
 
-    return Loop(stage, link, config, vitals, ms_64=loaded.layer_ms_64 * len(config.layers), copying=bool(loaded.layout))
+    return Loop(
+        stage,
+        link,
+        config,
+        vitals,
+        ms_64=loaded.layer_ms_64 * len(config.layers),
+        copying=bool(loaded.layout),
+        codec=rows.ArrayCodec(stage),
+        sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
+    )
 
 
 class _Progress:

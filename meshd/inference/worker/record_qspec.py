@@ -27,7 +27,8 @@ from meshd import system
 from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.engines import engine_of
-from meshd.inference.worker.stage import Array, Item, Stage, row_bytes
+from meshd.inference.worker.rows import row_bytes
+from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors

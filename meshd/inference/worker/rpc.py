@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
@@ -33,7 +34,38 @@ MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 Answer = Callable[[Message | MeshdError], None]
 
 
-class WorkerRpc:
+class Caller(ABC):
+    """Makes calls to a worker's loop."""
+
+    @abstractmethod
+    def call(self, message: Message, answer: Answer) -> int:
+        """Send a request and return its number. ``answer`` gets the reply or the error. Raises LinkLost, Busy."""
+
+    @abstractmethod
+    def withdraw(self, number: int) -> None:
+        """Cancel a call, unless it was answered."""
+
+    async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
+        """`call`, awaited; cancelling withdraws it. Raises the worker's error too."""
+        put, take = trio.open_memory_channel[Message | MeshdError](1)
+
+        def answer(what: Message | MeshdError) -> None:
+            if isinstance(what, Message) and what.kind == LoadProgress.KIND:
+                progress(what)
+            else:
+                put.send_nowait(what)
+
+        number = self.call(message, answer)
+        try:
+            reply = await take.receive()
+        finally:
+            self.withdraw(number)
+        if isinstance(reply, MeshdError):
+            raise reply
+        return reply
+
+
+class WorkerRpc(Caller):
     """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -60,28 +92,8 @@ class WorkerRpc:
         return number
 
     def withdraw(self, number: int) -> None:
-        """Cancel a call, unless it was answered."""
         if self._calls.pop(number, None) is not None:
             self._send(number, framing.WITHDRAW)
-
-    async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
-        """`call`, awaited; cancelling withdraws it. Raises the worker's error too."""
-        put, take = trio.open_memory_channel[Message | MeshdError](1)
-
-        def answer(what: Message | MeshdError) -> None:
-            if isinstance(what, Message) and what.kind == LoadProgress.KIND:
-                progress(what)
-            else:
-                put.send_nowait(what)
-
-        number = self.call(message, answer)
-        try:
-            reply = await take.receive()
-        finally:
-            self.withdraw(number)
-        if isinstance(reply, MeshdError):
-            raise reply
-        return reply
 
     async def run(self) -> None:
         """Serve until the worker closes the socket, sends a malformed frame, or stays silent."""

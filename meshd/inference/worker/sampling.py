@@ -19,6 +19,7 @@ import hashlib
 import math
 from collections import Counter
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,7 +27,9 @@ from msgspec import structs
 
 from meshd.errors import BadTensor, EngineFailed, GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
-from meshd.inference.worker.masks import Masks
+from meshd.inference.worker.masks import Masks, MaskVocabulary
+from meshd.inference.worker.suppression import suppressed_ids, without
+from meshd.vocabulary import SessionId
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
@@ -35,6 +38,33 @@ _WIDTHS = (1024, 16384)
 _LUCKY = 2**-6  # the share of ids with the largest noise
 _LUCKY_BITS = np.uint64(int((1.0 - _LUCKY) * 2**64))
 _UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))  # no other id has more; 0.01 is for rounding
+
+
+class LogitSampler:
+    """The `Sampler` of the model that is stored in ``folder``."""
+
+    def __init__(self, folder: Path, vocab_size: int) -> None:
+        self._masks = Masks(vocab_size, lambda: _token_table(folder, vocab_size))
+        self._suppressed = suppressed_ids(folder, vocab_size)
+
+    def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
+        logits = without(logits, self._suppressed)
+        if run.constraint is None:
+            history = (*run.history, *(choice.token for choice in earlier))
+            return draw(logits, position, run.sampling or Sampling(), history)
+        choices = list(earlier)
+        for at, row in enumerate(logits, position):
+            choices.append(draw_guided(row, at, run, choices, self._masks))
+        return choices[len(earlier) :]
+
+    def drop(self, session: SessionId) -> None:
+        self._masks.drop(session)
+
+
+def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
+    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
+
+    return Encoder(folder).table(vocab_size)
 
 
 def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:

@@ -49,8 +49,8 @@ class BatchLimits:
     max_queue_bytes: int = 256 << 20
 
     def __post_init__(self) -> None:
-        if self.max_batch < 2 or self.prefill_rows < 1:
-            raise ValueError("a tick needs room for a decode step and a chunk")
+        if self.max_batch < 1 or self.prefill_rows < 1:
+            raise ValueError("a tick needs room for a run and a row")
 
 
 def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, block_rows: int = BLOCK_ROWS) -> int:
@@ -163,6 +163,8 @@ class Batcher(Generic[Tag]):
         ``prefill_rows`` and ``decoding`` (short runs) lower the limits for this tick."""
         most = self.limits.prefill_rows if prefill_rows is None else min(prefill_rows, self.limits.prefill_rows)
         heads = [(session, runs[0]) for session, runs in self._sessions.items()]
+        if self.limits.max_batch == 1:  # decode steps and chunks take turns
+            del heads[1:]
         short = [(session, run) for session, run in heads if run.left <= self.limits.short_rows]
         long = [(session, run) for session, run in heads if run.left > self.limits.short_rows]
         # Reserve one slot for a chunk, or a full batch of decoders would starve every prompt.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
-import numpy as np
-
-from meshd.errors import BadTensor
+from meshd.inference.engine import Choice, Run
 from meshd.inference.pictures import Spans
 from meshd.inference.worker.sessions import State
 from meshd.links.interface import Message
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import LayerRange, SessionId
+
+Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 
 @dataclass(slots=True)
@@ -143,50 +143,28 @@ class PairingStage(Protocol):
         ...
 
 
-# --- rows -------------------------------------------------------------------------------------------------------------
-# Conversion between bytes and numpy arrays. A body that does not match its header raises BadTensor. Numpy has no bfloat16, so
-# such rows are held as ``uint16`` bits.
+class RowCodec(Protocol):
+    """Converts between bytes and a stage's rows. The loop itself only counts, slices and copies rows."""
 
-Array = Any  # numpy has no types of its own here, see pyproject.toml
+    def ids_untrusted(self, body: bytes, n: int) -> Array:
+        """The rows of ``n`` int32 token ids. Raises BadTensor."""
+        ...
 
-LARGEST: Final = 1e8
-"""Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
+    def residual_untrusted(self, body: bytes, n: int) -> Array:
+        """``n`` residual rows. Raises BadTensor."""
+        ...
 
-ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
-"""Wire dtype -> numpy dtype."""
-
-_SIGN: Final = np.uint16(0x8000)
-_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)  # positive floats sort like their bits
-
-
-def row_bytes(rows: Array) -> bytes:
-    """The elements of ``rows``, row-major, in their own dtype."""
-    return bytes(rows.tobytes())
+    def to_bytes(self, rows: Array) -> bytes: ...
+    def size_bytes(self, rows: Array) -> int: ...
 
 
-def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
-    """``n`` int32 token ids as int64."""
-    if len(body) != 4 * n:
-        raise BadTensor(f"{n} token ids take {4 * n} bytes, not {len(body)}")
-    ids = np.frombuffer(body, dtype="<i4").astype(np.int64)
-    if n and not 0 <= int(ids.min()) <= int(ids.max()) < vocab_size:
-        raise BadTensor(f"a token id outside 0..{vocab_size - 1}")
-    return ids
+class Sampler(Protocol):
+    """Draws tokens from what a stage's head puts out."""
 
+    def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
+        """One for each row, the first being for ``position``. ``earlier`` are those of the run's rows before."""
+        ...
 
-def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Array:
-    """``[n, hidden_size]`` rows, finite and of a sane size."""
-    held = ARRAY_DTYPES[dtype]
-    wanted = n * hidden_size * held.itemsize
-    if len(body) != wanted:
-        raise BadTensor(f"{n} rows of {hidden_size} {dtype} take {wanted} bytes, not {len(body)}")
-    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)  # copy: torch needs it writable
-    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):  # also rejects NaN
-        raise BadTensor("rows that are not finite, or far too large")
-    return rows
-
-
-def _largest(rows: Array) -> Any:
-    return (
-        (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())
-    )  # in fp16, LARGEST is infinite
+    def drop(self, session: SessionId) -> None:
+        """Forget an ended session."""
+        ...

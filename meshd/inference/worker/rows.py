@@ -1,0 +1,87 @@
+"""Conversion between bytes and numpy arrays of rows.
+
+A body that does not match its header raises BadTensor. Numpy has no bfloat16, so such rows are held as ``uint16`` bits.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from meshd.dtypes import DTYPES
+from meshd.errors import BadTensor
+from meshd.inference.pictures import FIRST_PICTURE_ID
+from meshd.inference.worker.stage import Array, Stage
+
+LARGEST: Final = 1e8
+"""Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""
+
+ARRAY_DTYPES: Final = {"bf16": np.dtype("<u2"), "fp16": np.dtype("<f2"), "fp32": np.dtype("<f4")}
+"""Wire dtype -> numpy dtype."""
+
+_SIGN: Final = np.uint16(0x8000)
+_LARGEST_BF16: Final = np.float32(LARGEST).view(np.uint32) >> np.uint32(16)  # positive floats sort like their bits
+
+
+class ArrayCodec:
+    """The `RowCodec` of a stage that computes on numpy arrays."""
+
+    def __init__(self, stage: Stage) -> None:
+        self._stage, self._dtype = stage, DTYPES[stage.dtype].wire
+
+    def ids_untrusted(self, body: bytes, n: int) -> Array:
+        if len(body) > 4 * n:
+            return embedded_untrusted(body, n, self._stage)
+        return ids_untrusted(body, n, self._stage.vocab_size)
+
+    def residual_untrusted(self, body: bytes, n: int) -> Array:
+        return residual_untrusted(body, n, self._stage.hidden_size, self._dtype)
+
+    def to_bytes(self, rows: Array) -> bytes:
+        return row_bytes(rows)
+
+    def size_bytes(self, rows: Array) -> int:
+        return int(rows.nbytes)
+
+
+def row_bytes(rows: Array) -> bytes:
+    """The elements of ``rows``, row-major, in their own dtype."""
+    return bytes(rows.tobytes())
+
+
+def ids_untrusted(body: bytes, n: int, vocab_size: int) -> Array:
+    """``n`` int32 token ids as int64."""
+    if len(body) != 4 * n:
+        raise BadTensor(f"{n} token ids take {4 * n} bytes, not {len(body)}")
+    ids = np.frombuffer(body, dtype="<i4").astype(np.int64)
+    if n and not 0 <= int(ids.min()) <= int(ids.max()) < vocab_size:
+        raise BadTensor(f"a token id outside 0..{vocab_size - 1}")
+    return ids
+
+
+def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Array:
+    """``[n, hidden_size]`` rows, finite and of a sane size."""
+    held = ARRAY_DTYPES[dtype]
+    wanted = n * hidden_size * held.itemsize
+    if len(body) != wanted:
+        raise BadTensor(f"{n} rows of {hidden_size} {dtype} take {wanted} bytes, not {len(body)}")
+    rows = np.frombuffer(bytearray(body), dtype=held).reshape(n, hidden_size)  # copy: torch needs it writable
+    if n and not _largest(rows) <= (_LARGEST_BF16 if dtype == "bf16" else LARGEST):  # also rejects NaN
+        raise BadTensor("rows that are not finite, or far too large")
+    return rows
+
+
+def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
+    """The ``n`` rows that enter the first layer: those of pictures as they came, and the embeddings of the other ids."""
+    ids = np.frombuffer(body, "<i4", n)
+    of_picture = ids >= FIRST_PICTURE_ID
+    rows = stage.embed(ids_untrusted(np.where(of_picture, 0, ids).astype("<i4").tobytes(), n, stage.vocab_size))
+    rows[of_picture] = residual_untrusted(body[4 * n :], int(of_picture.sum()), stage.hidden_size, "fp32")
+    return rows
+
+
+def _largest(rows: Array) -> Any:
+    return (
+        (rows & ~_SIGN).max() if rows.dtype == np.uint16 else float(np.abs(rows).max())
+    )  # in fp16, LARGEST is infinite
