@@ -1,5 +1,6 @@
 // The chat: the open conversation, the message box and the list of chats. An answer continues while another chat is open.
 
+import { startAttachments, takeAttachments } from "./attachments.js";
 import { complete, isCutOff } from "./completion.js";
 import { $, el, icon, keyed, patch, say } from "./dom.js";
 import {
@@ -42,6 +43,7 @@ export function startChat(picker, carried) {
     store(carried);
   }
   startComposer();
+  startAttachments();
   startScrolling();
   $("chat-new").addEventListener("click", () => open(newChat()));
   $("chat-save").addEventListener("click", download);
@@ -62,7 +64,7 @@ export function takeChats(carried) {
 // Repeats the last request of the chat that a link brought, if its answer was cut off. The same seed gives the same text.
 export function answerAgain(options) {
   const turn = chat.turns.at(-1);
-  if (chat === arrived && isCutOff(turn)) ask(turn.question, chat.turns.length - 1, options, turn.seed || newSeed());
+  if (chat === arrived && isCutOff(turn)) ask(turn, chat.turns.length - 1, options, turn.seed || newSeed());
 }
 
 function open(chosen) {
@@ -81,12 +83,12 @@ function store(changed, updated) {
 }
 
 // Asks a question as turn number `index`, in place of the turn that is there.
-async function ask(question, index = chat.turns.length, options = settings(), seed = newSeed()) {
-  if (running.has(chat) || !question.trim()) return;
+async function ask({ question, pictures = [] }, index = chat.turns.length, options = settings(), seed = newSeed()) {
+  if (running.has(chat) || !(question.trim() || pictures.length)) return;
   const asked = chat;
   const stop = new AbortController();
   const earlier = asked.turns.slice(0, index);
-  const turn = newTurn({ question: question.trimEnd(), model: models.current(), seed });
+  const turn = newTurn({ question: question.trimEnd(), pictures, model: models.current(), seed });
   asked.turns = [...earlier, turn];
   running.set(asked, stop);
   store(asked);
@@ -119,17 +121,19 @@ function startComposer() {
     event.preventDefault();
     if (!running.has(chat)) $("chat-form").requestSubmit();
   });
-  $("chat-form").addEventListener("submit", (event) => {
+  $("chat-form").addEventListener("submit", async (event) => {
     event.preventDefault();
     if (running.has(chat)) return running.get(chat).abort();
-    ask(field.value);
+    const question = field.value;
     field.value = "";
     fit();
+    ask({ question, pictures: await takeAttachments() });
   });
   document.addEventListener("keydown", (event) => {
     if (event.key === "Escape" && !event.isComposing && !document.querySelector("dialog[open]")) running.get(chat)?.abort();
   });
-  for (const suggestion of $("suggestions").children) suggestion.addEventListener("click", () => ask(suggestion.textContent));
+  for (const suggestion of $("suggestions").children)
+    suggestion.addEventListener("click", () => ask({ question: suggestion.textContent }));
 }
 
 // On a phone, the focus would raise the keyboard over the answer.
@@ -165,7 +169,7 @@ function drawSoon() {
 }
 
 function drawTurns() {
-  const make = (index) => makeTurn((question) => ask(question, index));
+  const make = (index) => makeTurn((question) => ask({ question, pictures: chat.turns[index].pictures }, index));
   const fill = (item, index) => fillTurn(item, chat.turns[index], running.has(chat) && index === chat.turns.length - 1);
   keyed($("chat-log"), [...chat.turns.keys()], (index) => `${chat.id} ${index}`, make, fill);
 }

@@ -64,12 +64,17 @@ function requestOf({ turn, settings: { system, ...sampling } }, earlier) {
   const message = (role, content) => ({ role, content });
   const messages = [
     ...(system ? [message("system", system)] : []),
-    ...earlier.flatMap((each) => [message("user", each.question), message("assistant", each.answer)]),
-    message("user", turn.question),
+    ...earlier.flatMap((each) => [message("user", contentOf(each)), message("assistant", each.answer)]),
+    message("user", contentOf(turn)),
   ];
   const seed = Number(turn.seed);
   const options = { include_usage: true, include_route: true };
   return { model: turn.model || undefined, messages, ...sampling, seed, stream: true, stream_options: options };
+}
+
+function contentOf({ question, pictures }) {
+  const parts = pictures.map((url) => ({ type: "image_url", image_url: { url } }));
+  return parts.length ? [...parts, { type: "text", text: question }] : question;
 }
 
 // Returns why the answer was cut short, or "".

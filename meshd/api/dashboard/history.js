@@ -6,6 +6,7 @@ import { load, names, remove, save, watch } from "./storage.js";
 const ENTRY = "chat.";
 const TEXTS = ["question", "answer", "reasoning", "model", "speed", "note", "error", "seed"];
 const LISTS = ["route", "recoveries"];
+const PICTURE = /^data:image\/jpeg;base64,/; // as attachments.js makes them; any other address would be loaded
 const chats = new Map();
 
 export function startHistory(changedElsewhere) {
@@ -33,6 +34,7 @@ export function newTurn(fields) {
   return Object.fromEntries([
     ...TEXTS.map((name) => [name, text(fields?.[name])]),
     ...LISTS.map((name) => [name, Array.isArray(fields?.[name]) ? fields[name].map(text) : []]),
+    ["pictures", Array.isArray(fields?.pictures) ? fields.pictures.filter((url) => PICTURE.test(text(url))) : []],
   ]);
 }
 
@@ -43,7 +45,7 @@ export function decodeChat(value) {
 }
 
 export const chatById = (id) => chats.get(id);
-export const titleOf = (chat) => chat.turns[0].question.replace(/\s+/g, " ").slice(0, 80);
+export const titleOf = (chat) => chat.turns[0].question.replace(/\s+/g, " ").slice(0, 80) || "A picture";
 
 // The chats that contain the text, newest first.
 export function findChats(text) {

@@ -1,5 +1,6 @@
 // One turn of a chat on the screen: the question, the answer, and the devices that computed it.
 
+import { thumbnail } from "./attachments.js";
 import { el, icon, patch, say } from "./dom.js";
 import { markdown } from "./markdown.js";
 import { button, copyButton, tool } from "./widgets.js";
@@ -44,13 +45,14 @@ export function makeTurn(askAgain) {
       el("span", { class: "how muted" }),
     ),
   );
-  const item = el("article", { class: "turn" }, mine, theirs);
+  const item = el("article", { class: "turn" }, el("div", { class: "thumbnails" }), mine, theirs);
   return item;
 }
 
 export function fillTurn(item, turn, running) {
   const part = (selector) => item.querySelector(selector);
   if (drawn.get(item)?.answer !== turn.answer) patch(part(".theirs .words"), markdown(turn.answer));
+  if (drawn.get(item)?.pictures !== turn.pictures) part(".thumbnails").replaceChildren(...turn.pictures.map(thumbnail));
   drawn.set(item, { ...turn });
   item.setAttribute("aria-busy", running);
   say(part(".mine .words"), turn.question);
