@@ -14,8 +14,9 @@ import typer
 
 from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.failure import tell
+from meshd.cli.pictures import with_pictures
 from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
-from meshd.client.answer import Message
+from meshd.client.answer import Content, Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
@@ -54,7 +55,7 @@ _HELP: Final = f"{_AFRESH}, /quit ends, Ctrl-C stops an answer; several lines go
 
 
 def ask(
-    prompt: Annotated[str, typer.Argument(help="The question; - reads standard input.")],
+    prompt: Annotated[str, typer.Argument(help="The question, which may name picture files; - reads standard input.")],
     url: Url = None,
     max_tokens: MaxTokens = ASK_TOKENS,
     temperature: Temperature = 0.0,
@@ -74,7 +75,10 @@ def ask(
     if raw:
         body["prompt"] = text
     else:
-        body["messages"] = [*opening(system), {"role": "user", "content": text}]
+        body["messages"] = [
+            *opening(system),
+            {"role": "user", "content": text if prompt == "-" else with_pictures(text)},
+        ]
     room, first = _connect(url)
     with room:
         final = _print_stream(room.stream(**body, model=model or first))
@@ -118,7 +122,7 @@ def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *,
             typer.echo(_HELP if command in ("/help", "/?") else f"{command} does nothing here. {_HELP}", err=True)
         elif said:
             try:
-                reply(room, messages, said, body, show_route=show_route, inline=sys.stdin.isatty())
+                reply(room, messages, with_pictures(said), body, show_route=show_route, inline=sys.stdin.isatty())
             except KeyboardInterrupt:
                 typer.echo(" [stopped]")
             except MeshdError as error:
@@ -142,7 +146,13 @@ def _next_message() -> str:
 
 
 def reply(
-    room: Client, messages: list[Message], said: str, body: Mapping[str, Any], *, show_route: bool, inline: bool = False
+    room: Client,
+    messages: list[Message],
+    said: Content,
+    body: Mapping[str, Any],
+    *,
+    show_route: bool,
+    inline: bool = False,
 ) -> None:
     """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
     final = _print_stream(_without_reasoning(room.chat(messages, said, **body)))

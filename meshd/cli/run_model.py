@@ -46,7 +46,9 @@ from meshd.cli.common import (
 from meshd.cli.install import add_engine
 from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
 from meshd.cli.loading import Document, models_of, present, room_models
+from meshd.cli.pictures import with_pictures
 from meshd.client import Client, NoEntry
+from meshd.client.answer import Content
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
@@ -130,7 +132,7 @@ def _at_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str]:
+def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, Content]:
     """The model, if one is named, and the question, with what is piped in before it."""
     if model is not None:
         model = user_text.unquoted(text_of(model, "MODEL").strip())
@@ -141,7 +143,7 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str
     question = text_of(" ".join(word for word in words if word != "-" or len(words) > 1), "QUESTION")
     expected = list(words) == ["-"]
     piped = expected or (sys.stdin is not None and not _at_terminal() and ((model and not words) or _has_input()))
-    text = "\n\n".join(filter(None, [stdin_text().strip() if piped else "", question]))
+    text = with_pictures(question, before=stdin_text().strip() if piped else "")
     if expected and not text:
         raise UsageError("standard input is empty: there is nothing to answer")
     return model, text

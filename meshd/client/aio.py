@@ -15,7 +15,7 @@ from typing import Any
 import anyio
 import httpx
 
-from meshd.client.answer import SILENCE_S, Answer, Message, Patience, Piece, Post, Race, Turn
+from meshd.client.answer import SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
@@ -86,7 +86,7 @@ class AsyncClient:
                 final = piece.final or final
         return final
 
-    async def chat(self, messages: MutableSequence[Message], said: str, **body: Any) -> AsyncGenerator[Piece, None]:
+    async def chat(self, messages: MutableSequence[Message], said: Content, **body: Any) -> AsyncGenerator[Piece, None]:
         """Send a user message and stream the answer.
 
         Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.

@@ -303,7 +303,9 @@ def _worth(problem: MeshdError) -> int:
 
 # --- conversations ----------------------------------------------------------------------------------------------------
 
-Message = dict[str, str]
+Message = dict[str, Any]
+Content = str | list[dict[str, Any]]
+"""A text, or parts as in a chat completion, which may be pictures."""
 
 
 class Turn:
@@ -313,7 +315,7 @@ class Turn:
     any text arrives, ``messages`` is restored.
     """
 
-    def __init__(self, messages: MutableSequence[Message], said: str) -> None:
+    def __init__(self, messages: MutableSequence[Message], said: Content) -> None:
         self._messages, self._heard, self._whole = messages, list[str](), False
         self._at = len(messages)
         messages.append({"role": "user", "content": said})

@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 
-from meshd.client.answer import SILENCE_S, Answer, Message, Patience, Piece, Post, Race, Turn
+from meshd.client.answer import SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
@@ -84,7 +84,7 @@ class Client:
             final = piece.final or final
         return final
 
-    def chat(self, messages: MutableSequence[Message], said: str, **body: Any) -> Generator[Piece, None, None]:
+    def chat(self, messages: MutableSequence[Message], said: Content, **body: Any) -> Generator[Piece, None, None]:
         """Send a user message and stream the answer.
 
         Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
