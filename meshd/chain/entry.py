@@ -33,7 +33,7 @@ from meshd.chain.pass_costs import RowCost
 from meshd.chain.pipeline import Speculation
 from meshd.chain.places import Places
 from meshd.chain.prewarm import Prewarmer
-from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, undecided, unguided_exits
+from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
 from meshd.chain.relay import StateSource
 from meshd.chain.request import (
     Closed,
@@ -310,7 +310,8 @@ class Entry:
             raise CallerError("an empty prompt has no next token", param="prompt")
         if request.max_tokens < 1:
             raise CallerError("max_tokens must be at least 1", param="max_tokens")
-        if not all(0 <= i < spec.vocab_size for i in (*request.prompt, *request.forced)):
+        beyond = sum(not 0 <= i < spec.vocab_size for i in (*request.prompt, *request.forced))
+        if beyond != sum(tile.n for tile in request.pictures.tiles):
             raise CallerError(f"token ids of {spec.name} are 0..{spec.vocab_size - 1}", param="tokens")
         context = self.context_length(spec)
         room = context - len(request.prompt)
@@ -384,7 +385,7 @@ class Entry:
             now = trio.current_time()
             try:
                 planned = self._choose(spec, request, *located, now)
-                return self._with_guided_exit(planned, spec, now) if request.guided else planned
+                return self._with_able_nodes(planned, request, spec, now)
             except StageUnavailable as error:
                 self._wait_or_raise(answer, error, now, proven_by=give_up)
             await trio.sleep(RETRY_S)
@@ -402,18 +403,25 @@ class Entry:
             return self._if_usable(spec, warm) or chosen
         return chosen
 
-    def _with_guided_exit(self, planned: PlannedRoute, spec: ModelSpec, now: float) -> PlannedRoute:
-        """Return ``planned``, or another route if its exit reads no guides. Raises StageUnavailable."""
-        planner, directory, last = self._parts.planner, self._parts.roster.directory, planned.hops[-1]
-        old = unguided_exits(directory, spec.whole)
-        if last.node_id not in old:
+    def _with_able_nodes(
+        self, planned: PlannedRoute, request: GenerationRequest, spec: ModelSpec, now: float
+    ) -> PlannedRoute:
+        """Return ``planned``, or another route if a node's version lacks what the request needs. Raises StageUnavailable."""
+        planner, directory = self._parts.planner, self._parts.roster.directory
+        if request.pictures:
+            old, lacks = blind_nodes(directory), "pictures"
+        elif request.guided:
+            old = unguided_exits(directory, spec.whole)
+            lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
+        else:
+            return planned
+        needed = planned.hops if request.pictures else planned.hops[-1:]
+        if (unable := next((hop for hop in needed if hop.node_id in old), None)) is None:
             return planned
         hops = planner.replace(directory, spec.digest, spec.whole, avoid=old, arith="", now=now)
         if not hops:
-            lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
-            raise StageUnavailable(
-                [last.layers], why=f"upgrade {directory.label(last.node_id)}: its version lacks {lacks}"
-            )
+            why = f"upgrade {directory.label(unable.node_id)}: its version lacks {lacks}"
+            raise StageUnavailable([unable.layers], why=why)
         nodes = tuple(hop.node_id for hop in hops)
         return replace(
             planner.choose(directory, spec.digest, spec.num_layers, pinned=nodes, now=now), mode="greedy-fallback"
@@ -480,6 +488,7 @@ class Entry:
                 planned.hops,
                 guided=request.guided,
                 answers=bool(request.answers),
+                pictures=bool(request.pictures),
             ),
             now=began,
             speculation=Speculation(drafts, self._pipelines, self._row_cost),

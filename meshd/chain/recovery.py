@@ -418,6 +418,11 @@ def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
     }
 
 
+def blind_nodes(directory: Directory) -> set[NodeId]:
+    """The nodes whose version cannot compute the rows of pictures."""
+    return {node for node, member in directory.members.items() if not member.advert.offer.takes_pictures}
+
+
 class DirectoryReplicas:
     """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides.
 
@@ -433,8 +438,9 @@ class DirectoryReplicas:
         *,
         guided: bool = False,
         answers: bool = False,
+        pictures: bool = False,
     ) -> None:
-        self._guided, self._answers = guided, answers
+        self._guided, self._answers, self._pictures = guided, answers, pictures
         self._planner = planner
         self._directory = directory
         self._digest = digest
@@ -445,6 +451,8 @@ class DirectoryReplicas:
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
         if self._guided:
             avoid = {*avoid, *unguided_exits(self._directory(), layers)}
+        if self._pictures:
+            avoid = {*avoid, *blind_nodes(self._directory())}
         released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
         if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
             return found
