@@ -43,6 +43,13 @@ def test_it_makes_room_for_other_programs_and_returns_after_them(cores, others):
     assert run([governor], cores, 0, 35, start=600)[1] == [cores]
 
 
+def test_a_short_burst_of_another_program_costs_no_thread():
+    governor = Governor(2)
+    run([governor], 2, 0, 5)
+    assert run([governor], 2, 1, 0.4, start=5)[1] == [2]
+    assert run([governor], 2, 1, 0.6, start=5.4)[1] == [1]
+
+
 @pytest.mark.parametrize("cores", [2, 4, 16])
 def test_two_engines_share_a_machine(cores):
     fitting, threads = run([Governor(cores), Governor(cores)], cores, 0, 600)

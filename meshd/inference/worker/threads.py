@@ -15,6 +15,7 @@ from typing import Final
 
 WINDOW_S: Final = 0.2  # of computing, between decisions
 CROWDED: Final = 0.3  # threads that wait for a core, on average; the daemon alone causes less
+PATIENCE_S: Final = 0.6  # a shorter burst of another program costs less than a pause with fewer threads
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 30.0
 _PROVEN_S: Final = 3.0  # a try has not failed if it lasts so long
@@ -30,9 +31,9 @@ class ThreadGovernor:
         self.threads = max(1, most - 1)
         self._most = most
         self._waited_s, self._waited_before_s = waited_s, waited_s()
-        self._computed_s = 0.0
+        self._computed_s = self._crowded_s = 0.0
         self._pause_s = FIRST_PAUSE_S  # after a retreat, before the next try; it doubles while tries fail
-        self._tried_at = self._try_at = -math.inf
+        self._tried_at = self._try_at = self._decided_at = -math.inf
 
     def record(self, now: float, computed_s: float) -> int:
         """Count a step that took ``computed_s``. Returns ``threads``."""
@@ -40,8 +41,11 @@ class ThreadGovernor:
         if self._computed_s < WINDOW_S:
             return self.threads
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
-        waiting, self._computed_s = (self._waited_before_s - before_s) / self._computed_s, 0.0
-        if waiting >= CROWDED and self.threads > 1:
+        waiting = (self._waited_before_s - before_s) / self._computed_s
+        self._crowded_s = self._crowded_s + self._computed_s if waiting >= CROWDED else 0.0
+        just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0
+        self._decided_at = now
+        if self.threads > 1 and self._crowded_s > (0.0 if just_tried else PATIENCE_S):
             failed = now - self._tried_at < _PROVEN_S
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if failed else FIRST_PAUSE_S
             self.threads, self._try_at = max(1, self.threads - max(1, round(waiting))), now + self._pause_s
