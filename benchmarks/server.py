@@ -4,7 +4,7 @@
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
 ``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, or GGUF files.
-``SERVER_PARTS`` (stream,turns,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
+``SERVER_PARTS`` (stream,turns,thinking,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
 """
 
 import itertools
@@ -22,17 +22,23 @@ import httpx
 
 from benchmarks import Recorder, _llama_server
 from benchmarks._clients import Streamed, rate
-from benchmarks._gguf_file import pulled, quantised
+from benchmarks._gguf_file import pulled, quantised, with_template
 from benchmarks.gguf import FOLDER, smollm2
 from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
-PARTS = os.environ.get("SERVER_PARTS", "stream,turns,clients,long,start").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "stream,turns,thinking,clients,long,start").split(",")
 ROUNDS = int(os.environ.get("SERVER_ROUNDS", "3"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 CLIENTS = 8
 QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
 TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
+PAUSE_S = 5.0
+# As Qwen's: the open turn gets a block of reasoning, and history has none, so every answer moves.
+THINKING = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content.split('</think>')[-1] }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n\n</think>\n\n{% endif %}"
+)
 _TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
 
 
@@ -61,8 +67,8 @@ class Bench:
         self.row = partial(Recorder("server").row, model=self.model.name)
 
     @contextmanager
-    def node(self):
-        with LocalRoom(self.model.name, store=self.model.path.parent) as room:
+    def node(self, model=None):
+        with LocalRoom((model or self.model).name, store=self.model.path.parent) as room:
             yield partial(chat, _llama_server.wait_for(room.add("n1").url, "/readyz"))
 
     @contextmanager
@@ -138,6 +144,22 @@ class Bench:
                     what = f"{layout}, {kind}"
                     self.compare(f"{what}, first token, s", lanes, partial(talk, what=what, goes_on=goes_on))
                 self.compare(f"{layout}, a cold history of long answers, tokens/s", lanes, cold)
+
+    def thinking(self):
+        """A chat whose history is rendered otherwise than it was generated, against reading only each turn's new tokens."""
+        with self.node(with_template(self.file, "thinking", THINKING)) as ask:
+            messages, computed, waits = _story("a glacier"), 0, []
+            for turn in range(TURNS):
+                answer = ask(messages, 96)
+                messages += _asked_on(answer.text, turn)
+                waits.append(answer.first_ms / 1e3)
+                computed = max(computed, answer.usage["prompt_tokens"] - _cached(answer) if turn else 0)
+                time.sleep(PAUSE_S)
+            questions = (f"{turn} {QUESTIONS[turn % len(QUESTIONS)]}" for turn in range(1, TURNS))
+            alone = [ask([{"role": "user", "content": question}], 1) for question in questions]
+            own_s, wait_s = statistics.median(x.first_ms / 1e3 for x in alone), statistics.median(waits[1:])
+            self.row(what="thinking, first token, s", ratio=wait_s / own_s, meshd=wait_s, question_alone=own_s)
+            self.row(what="thinking, most tokens computed", tokens=computed, alone=alone[0].usage["prompt_tokens"])
 
     def clients(self):
         def together(ask, number):
