@@ -5,10 +5,11 @@ SYSTEM_PYTHON ?= /usr/bin/python3
 SOAK_MINUTES ?= 60
 # Rooms of daemons are one worker's, one after another, and all else is for the others (tests/conftest.py).
 JOBS ?= 3
+SLOW := (daemon or netns or browser or model or torch or slow)
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-system lint lint-platforms docs bench soak clean
+.PHONY: help demo model test test-slow test-all test-system lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -29,9 +30,16 @@ help: ## what can be made
 demo: .venv/ready ## four daemons on loopback answer a question while one is killed
 	@$(BIN)/meshd demo
 
-test: .venv/ready .venv/gguf ## all tests but the long ones
+model: .venv/ready .venv/gguf
 	@$(BIN)/meshd pull smollm2-135m@bf16
-	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak" $(TESTS)
+
+test: model ## the quick tests, or all that TESTS names
+	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak$(if $(TESTS),, and not $(SLOW))" $(TESTS)
+
+test-slow: model ## the tests with daemons, a browser, torch or a real model
+	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak and $(SLOW)"
+
+test-all: test test-slow ## both
 
 test-system: .venv/system/ready ## the tests of links, rooms and fleets under the system's own Python
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links tests/room tests/fleet
@@ -61,12 +69,10 @@ lint-platforms: .venv/ready ## mypy as on Windows and macOS
 docs: .venv/ready ## what is generated of docs/ from the code
 	$(BIN)/python -m tests.docs.configuration
 
-bench: .venv/ready ## every benchmark, JSON lines under benchmarks/results
-	@$(BIN)/meshd pull smollm2-135m@bf16
+bench: model ## every benchmark, JSON lines under benchmarks/results
 	$(BIN)/python -m benchmarks $(BENCH)
 
-soak: .venv/ready ## the long tests (SOAK_MINUTES)
-	@$(BIN)/meshd pull smollm2-135m@bf16
+soak: model ## the long tests (SOAK_MINUTES)
 	SOAK_MINUTES=$(SOAK_MINUTES) $(BIN)/python -m pytest -q -m soak $(TESTS)
 
 clean: ## forget .venv, caches and results (models stay in the store)

@@ -39,7 +39,7 @@ jobs:
         with:
           path: ~/.cache/meshd # llama.cpp, compiled
           key: llama-${{ matrix.os }}-${{ hashFiles('constraints.txt', 'deploy/llama.cmake') }}
-      - run: make lint lint-platforms test
+      - run: make lint lint-platforms test-all
 
   desktop:
     strategy:

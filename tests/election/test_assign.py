@@ -82,6 +82,7 @@ def random_room(rng: Random) -> tuple[ModelSpec, list[Participant]]:
     return model, devices
 
 
+@pytest.mark.slow
 def test_ten_thousand_random_rooms() -> None:
     rng = Random(1)
     for _ in range(10_000):

@@ -47,6 +47,7 @@ def _of(lines: list[str], row: dict[str, Any]) -> list[str]:
     return lines[max(0, at - TRACE_LINES) : at]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", range(5))
 def test_rotating_seeds(batch: int) -> None:
     rows = _run(BASE + batch * BATCH, BATCH, *SMALL)
