@@ -35,7 +35,7 @@ from typing import Final, Protocol
 from meshd.dtypes import DTYPES, WIRE_BYTES
 from meshd.errors import BadTensor
 from meshd.inference.engine import Sampling
-from meshd.inference.hash_engine import ROW_BYTES, VOCABULARY, HashStage
+from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
 from meshd.vocabulary import LayerRange
 
 COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
@@ -333,7 +333,7 @@ class RehearsalModel:
     """`Expected` of the rehearsal model, computed from (L, seed)."""
 
     def __init__(self, num_layers: int, seed: int) -> None:
-        self._stage = HashStage(num_layers, seed)
+        self._model = HashArithmetic(num_layers, seed)
         self.hidden_size = ROW_BYTES
         self.num_layers = num_layers
 
@@ -352,11 +352,11 @@ class RehearsalModel:
         argmax = (0,) * n
         if layers.end == self.num_layers:
             argmax = tuple(
-                self._stage.choice(out[p * ROW_BYTES : (p + 1) * ROW_BYTES], p + 1, Sampling()).argmax for p in range(n)
+                self._model.choice(out[p * ROW_BYTES : (p + 1) * ROW_BYTES], p + 1, Sampling()).argmax for p in range(n)
             )
         return Case(GoldenPrompt(ids, argmax, (_HASH_MARGIN,) * n), rows, last)
 
     def _through(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        state = self._stage.fresh(layers)
-        self._stage.extend(state, layers, self._stage.rows_in(layers, rows, n))
+        state = self._model.fresh(layers)
+        self._model.extend(state, layers, self._model.rows_in(layers, rows, n))
         return b"".join(state.log)

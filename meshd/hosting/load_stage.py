@@ -173,6 +173,7 @@ class StageLoader:
                 layers,
                 seed=model.seed,
                 step_ms=model.step_ms,
+                recurrent=model.recurrent,
                 generation=generation,
                 kv_bytes=self._kv_bytes(),
                 max_batch=self._config.batch,

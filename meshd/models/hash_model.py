@@ -1,7 +1,8 @@
 """The rehearsal model ``hash:L``: a model without weights whose identity is (L, seed).
 
-Parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S]``. The costs (``layer_mb``, ``step_ms``) are per node and not part of
-the identity, so nodes of different sizes can rehearse together. Pure. Errors: UsageError naming the option.
+Parses ``--model hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``. The costs (``layer_mb``, ``step_ms``) and the form of
+the state are per node and not part of the identity, so nodes of different sizes can rehearse together. Pure.
+Errors: UsageError naming the option.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ DTYPE: Final = "hash"
 LAYERS_CAP: Final = 10_000
 KV_BYTES: Final = 16  # the digest a layer keeps of each position
 
-_OPTION: Final = re.compile(r"(layer_mb|step_ms|seed)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z")
+_OPTION: Final = re.compile(
+    r"(?!seed=.*\.|recurrent=(?![01]\Z))(layer_mb|step_ms|seed|recurrent)=([0-9]{1,9}(?:\.[0-9]{1,6})?)\Z"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class HashModel:
-    """A rehearsal model as one node runs it. ``step_ms`` is for all layers together; a stage sleeps its share of it."""
+    """A rehearsal model as one node runs it. ``step_ms`` is for all layers together; a stage sleeps its share of it.
+
+    ``recurrent`` keeps the state as a hybrid does, with checkpoints.
+    """
 
     num_layers: int
     seed: int = 0
     layer_mb: float = 100.0
     step_ms: float = 0.0
+    recurrent: bool = False
 
     @property
     def name(self) -> str:
@@ -67,20 +74,24 @@ def is_hash_model(text: str) -> bool:
 
 
 def parse_hash_model(text: str) -> HashModel:
-    """Read ``hash:L[,layer_mb=M][,step_ms=T][,seed=S]``."""
+    """Read ``hash:L[,layer_mb=M][,step_ms=T][,seed=S][,recurrent=1]``."""
     head, *options = text.split(",")
     match = re.fullmatch(r"hash:([1-9][0-9]{0,4})", head.strip())
     if match is None or int(match[1]) > LAYERS_CAP:
         raise UsageError(f"--model {text!r}: hash:L with L from 1 to {LAYERS_CAP} is wanted")
-    seed, sizes = 0, {"layer_mb": 100.0, "step_ms": 0.0}
+    seed, recurrent, sizes = 0, False, {"layer_mb": 100.0, "step_ms": 0.0}
     seen: set[str] = set()
     for option in options:
         found = _OPTION.match(option.strip())
-        if found is None or found[1] in seen or (found[1] == "seed" and "." in found[2]):
-            raise UsageError(f"--model {text!r}: {option!r} is not layer_mb=M, step_ms=T or seed=S, each once")
+        if found is None or found[1] in seen:
+            raise UsageError(
+                f"--model {text!r}: {option!r} is not layer_mb=M, step_ms=T, seed=S or recurrent=1, each once"
+            )
         seen.add(found[1])
         if found[1] == "seed":
             seed = int(found[2])
+        elif found[1] == "recurrent":
+            recurrent = found[2] == "1"
         else:
             sizes[found[1]] = float(found[2])
-    return HashModel(int(match[1]), seed, **sizes)
+    return HashModel(int(match[1]), seed, recurrent=recurrent, **sizes)

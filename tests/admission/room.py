@@ -17,7 +17,8 @@ from meshd.admission.qspec import Expected, RehearsalModel
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
-from meshd.inference.hash_engine import ROW_BYTES, HashEngine, HashStage, HashState
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.arithmetic import ROW_BYTES, Digests, HashArithmetic
 from meshd.models.hash_model import HashModel
 from meshd.vocabulary import Advert, Capability, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeNet
@@ -26,14 +27,14 @@ MODEL = HashModel(12)
 SPEC = MODEL.spec
 
 
-class FaultyStage(HashStage):
+class FaultyStage(HashArithmetic):
     """``fault``: skip, double, swap (layer ``at`` and the next), shift (positions of cached steps), "" for none."""
 
     def __init__(self, fault: str, at: int = 0, *, seed: int = 0) -> None:
         super().__init__(SPEC.num_layers, seed)
         self._fault, self._at = fault, at
 
-    def extend(self, state: HashState, layers: LayerRange, rows: list[bytes]) -> None:
+    def extend(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
         if self._fault == "shift" and state.log and len(rows) == 1:
             state.log.append(state.log[-1])  # counts a position too many, then takes it away again
             super().extend(state, layers, rows)
@@ -54,7 +55,7 @@ class FaultyStage(HashStage):
         finally:
             self._layer = keep
 
-    def _skipping(self, state: HashState, layers: LayerRange, rows: list[bytes]) -> None:
+    def _skipping(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
         local = self._at - layers.start
         whole, kv = self._layer, state.kv
         self._layer = [*whole[: self._at], *whole[self._at + 1 :]]
@@ -65,26 +66,24 @@ class FaultyStage(HashStage):
             self._layer, state.kv = whole, kv
 
 
-class StaleStage(HashStage):
+class StaleStage(HashArithmetic):
     """Hands a session the keys and values that the one before it left behind."""
 
     def __init__(self) -> None:
         super().__init__(SPEC.num_layers)
-        self._last: HashState | None = None
+        self._last: Digests | None = None
 
-    def fresh(self, layers: LayerRange) -> HashState:
-        state = super().fresh(layers)
-        if self._last is not None:
+    def extend(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
+        if self._last is not None and not state.log:
             state.kv = [digests[-ROW_BYTES:] for digests in self._last.kv]
         self._last = state
-        return state
+        super().extend(state, layers, rows)
 
 
-def engine_of(layers: LayerRange, stage: HashStage | None = None, *, generation: int = 1) -> HashEngine:
+def engine_of(layers: LayerRange, stage: HashArithmetic | None = None, *, generation: int = 1) -> HashEngine:
     engine = HashEngine(SPEC, layers, generation=generation)
     if stage is not None:
-        engine._stage = stage
-        engine._sessions.stage = stage
+        engine.worker.stage.model = stage
     return engine
 
 
@@ -201,7 +200,7 @@ class Room:
         nursery.start_soon(prober.run)
 
 
-def node(letter: str, layers: LayerRange | None = None, stage: HashStage | None = None) -> RoomNode:
+def node(letter: str, layers: LayerRange | None = None, stage: HashArithmetic | None = None) -> RoomNode:
     engine = engine_of(layers, stage) if layers else None
     return RoomNode(NodeId(letter * 32), engine)
 

@@ -10,7 +10,8 @@ import trio.testing
 
 from meshd.admission.qspec import Expected, RehearsalModel
 from meshd.errors import BadTensor
-from meshd.inference.hash_engine import HashEngine, HashStage
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.arithmetic import HashArithmetic
 from meshd.vocabulary import LayerRange
 from tests.admission.room import SPEC, FaultyStage, Room, StaleStage, engine_of, node, run, until
 
@@ -60,12 +61,12 @@ FAULTS = [
     *[FaultyStage("swap", at) for at in (0, 7, 10)],
     FaultyStage("shift"),
     StaleStage(),
-    HashStage(SPEC.num_layers, seed=7),  # another revision under this one's name
+    HashArithmetic(SPEC.num_layers, seed=7),  # another revision under this one's name
 ]
 
 
 @pytest.mark.parametrize("stage", FAULTS, ids=lambda stage: f"{type(stage).__name__}-{vars(stage).get('_fault', '')}")
-def test_a_stage_that_computes_something_else_is_refused(stage: HashStage) -> None:
+def test_a_stage_that_computes_something_else_is_refused(stage: HashArithmetic) -> None:
     judge, broken = node("a"), node("b", WHOLE, stage)
     room = Room(judge, broken)
 

@@ -15,7 +15,8 @@ from meshd.admission.self_check import ProvingLoader
 from meshd.admission.service import Expectations
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
-from meshd.inference.hash_engine import HashEngine, HashStage
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.arithmetic import HashArithmetic
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel, ModelStore
@@ -30,7 +31,7 @@ class Node:
     """A loader whose engines have ``stage``, and what the supervisor was told."""
 
     def __init__(
-        self, state: Path, stage: HashStage | None = None, *, served: bool = True, enabled: bool = True
+        self, state: Path, stage: HashArithmetic | None = None, *, served: bool = True, enabled: bool = True
     ) -> None:
         self.told: list[tuple[str, float]] = []
         self.log: list[str] = []

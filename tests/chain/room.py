@@ -116,6 +116,7 @@ class Room:
         self.net = FakeNet()
         self.planner: Planner = FakePlanner()
         self.directory = Directory(node_id(0))
+        self.recurrent = False
         self.nodes: dict[int, Node] = {}
         self.notices: list[tuple[str, dict[str, Any]]] = []
         self._nursery = nursery
@@ -134,6 +135,7 @@ class Room:
                 kv_bytes=kv_bytes,
                 prefix_bytes=self.prefix_bytes,
                 max_batch=self.max_batch,
+                recurrent=self.recurrent,
             )
         links = self.net.join(me)
         roster = FakeRoster(me, lambda: Directory(me, self.directory.members, self.directory.version))

@@ -14,6 +14,7 @@ from meshd.errors import StageUnavailable
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange, NodeId, SessionId
 from tests.chain.room import LAYERS, Outcome, Room, node_id, open_room, run, three_stages
+from tests.fakes.rehearsal import evict
 
 PROMPT = tuple(b"The capital of France is")
 LONG = tuple(i % 251 for i in range(1500))
@@ -216,8 +217,7 @@ def test_evicted_state_is_made_again(victim: int) -> None:
                 if count % 9 == 0:
                     engine = room.nodes[victim].engine
                     assert engine is not None
-                    for key in list(engine._sessions._states):
-                        engine.evict(*key)
+                    evict(engine.worker)
 
             out = await room.ask(9, GenerationRequest(PROMPT, 40), on_token=on_token)
             assert out.tokens == reference(PROMPT, 40, LAYERS)
@@ -272,7 +272,7 @@ def _thaw_all(room: Room) -> None:
 def _slow(room: Room, number: int, forward_s: float) -> None:
     engine = room.nodes[number].engine
     assert engine is not None
-    engine.step_ms = forward_s * 1000.0 * LAYERS / 4
+    engine.worker.stage.step_ms = forward_s * 1000.0 * LAYERS / 4
 
 
 async def _ask_into(room: Room, prompt: tuple[int, ...], out: Outcome) -> None:

@@ -95,7 +95,10 @@ def test_what_was_computed_of_an_unfinished_prompt_is_kept(leaves: str) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_another_try_goes_where_the_last_one_computed(seed: int) -> None:
-    """Three equal replicas: by the planner's choice alone each try would begin anew at another one."""
+    """Three equal replicas: by the planner's choice alone each try would begin anew at another one.
+
+    A try leaves three chunks, because the one that is being computed at its deadline is kept too.
+    """
 
     async def main() -> None:
         async with open_room() as room:
@@ -105,9 +108,9 @@ def test_another_try_goes_where_the_last_one_computed(seed: int) -> None:
             await room.add(9, None)
             for _ in range(2):
                 with pytest.raises(DeadlineExceeded):
-                    await room.ask(9, GenerationRequest(CHAT, 1, tenant="a", deadline_s=35.0))
+                    await room.ask(9, GenerationRequest(CHAT, 1, tenant="a", deadline_s=25.0))
                 await room.quiet()
-            out = await room.ask(9, GenerationRequest(CHAT, 1, tenant="a", deadline_s=35.0))
+            out = await room.ask(9, GenerationRequest(CHAT, 1, tenant="a", deadline_s=25.0))
             assert cached(out) == 6 * 128
 
     run(main)

@@ -16,8 +16,9 @@ from meshd.copies.placement import standbys
 from meshd.directory import Directory, Member
 from meshd.errors import BadTensor
 from meshd.inference.engine import BeginCopy, StorePiece
-from meshd.inference.hash_engine import HashFormat
+from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.worker.copy_store import CopyStore
+from meshd.models.hash_model import HashModel
 from meshd.vocabulary import MB, Advert, LayerRange, Offer
 from tests.chain.room import node_id
 from tests.copies.faults import sealed
@@ -89,7 +90,7 @@ def test_the_pacer_uses_a_link_without_filling_its_queue(mbit, rtt_s, jitter_s):
 @given(st.integers(0, 70), st.binary(max_size=6), st.integers(0, 3))
 def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
     store, body = (
-        CopyStore("m", HashFormat(), lambda: MB, lambda *_: False),
+        CopyStore("m", HashStage(HashModel(2).spec, LAYERS), lambda: MB, lambda *_: False),
         sealed(["m", "s", [0, 2], [0, 1, [bytes(16)] * 2, bytes(16), []]])[32:],
     )
     body = body[:at] + junk + body[at + lost :]

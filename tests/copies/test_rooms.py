@@ -21,6 +21,7 @@ from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, spec
 from tests.copies.faults import FAULTS, spoil
 from tests.fakes.drafts import ScriptedDrafts
+from tests.fakes.rehearsal import copied_bytes
 
 FRONT, BACK, WHOLE = LayerRange(0, 6), LayerRange(6, 12), LayerRange(0, 12)
 PROMPT = tuple(Random(1).randbytes(700))
@@ -135,9 +136,9 @@ async def test_a_copy_gives_way_to_a_session():
     async with room_of(FRONT, BACK) as room:
         standby = await room.add(3, BACK, kv_bytes=(len(PROMPT) + TOKENS) * 64 * len(BACK))
         await room.ask(ENTRY, over(1, 2))
-        assert standby.engine._sessions.copies.used_bytes > 0
+        assert copied_bytes(standby.engine.worker) > 0
         assert await struck(room, over(1, 3, tenant="other"), {}) == ()
-        assert standby.engine._sessions.copies.used_bytes == 0
+        assert copied_bytes(standby.engine.worker) == 0
 
 
 @virtual
@@ -317,7 +318,7 @@ async def test_a_chat_sends_each_turn_once_and_its_copies_expire():
         assert counters["copy_sent_bytes"] < 1.3 * first
         await trio.sleep(4000)
         room.publish()
-        assert room.nodes[2].engine._sessions.copies.used_bytes == 0
+        assert copied_bytes(room.nodes[2].engine.worker) == 0
 
 
 @pytest.mark.parametrize("evicted", [0, -1])

@@ -16,21 +16,18 @@ from hypothesis import strategies as st
 
 from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
 from meshd.inference.engine import Engine, Ran, Run, Sampling
-from meshd.inference.hash_engine import (
-    IDLE_S,
-    ROW_BYTES,
-    HashEngine,
-    HashSessions,
-    HashStage,
-    _cumulated,
-    drawn_rank,
-    logprob,
-    reference,
-)
+from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine.arithmetic import ROW_BYTES, HashArithmetic
+from meshd.inference.hash_engine.ranks import _cumulated, drawn_rank, logprob
+from meshd.inference.hash_engine.stage import HashStage
+from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.supervisor import compute
 from meshd.inference.text.text import HashText
+from meshd.inference.worker.messages import DropSession, ReadBoundary, Rows, WorkerConfig
 from meshd.inference.worker.sampling import _candidates
+from meshd.inference.worker.sessions import IDLE_S
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
+from tests.fakes.rehearsal import answer, states
 from tests.fakes.text import ByteText
 
 LAYERS = 6
@@ -62,8 +59,27 @@ def run(
     )
 
 
-def sessions(held: LayerRange = WHOLE, *, kv_bytes: int = 1 << 20) -> HashSessions:
-    return HashSessions(HashStage(LAYERS), held, kv_bytes=kv_bytes, bytes_per_token_layer=64)
+class Bench:
+    """A worker whose clock the test sets."""
+
+    def __init__(self, held=WHOLE, *, kv_bytes=1 << 20, recurrent=False):
+        self.now = 0.0
+        config = WorkerConfig("", held, kv_budget_bytes=kv_bytes, prefix_bytes=None)
+        self.worker = HashWorker(HashStage(SPEC, held, recurrent=recurrent), config, lambda: self.now)
+
+    def __len__(self):
+        return len(states(self.worker))
+
+    def run(self, asked, now=0.0):
+        self.now = now
+        return Ran.read_untrusted(answer(self.worker, asked))
+
+    def boundary(self, session, layers, start, end):
+        return Rows.read_untrusted(answer(self.worker, ReadBoundary(session, layers, start, end - start))).rows
+
+    def length(self, session, layers):
+        found = self.worker.loop._sessions.get(session, layers)
+        return found.state.have if found else 0
 
 
 def token(ran: Ran) -> int:
@@ -74,11 +90,14 @@ def token(ran: Ran) -> int:
     st.lists(st.integers(0, 255), min_size=1, max_size=12),
     st.lists(st.integers(1, LAYERS - 1), max_size=3, unique=True),
     st.lists(st.integers(1, 5), max_size=6),
+    st.booleans(),
 )
-def test_any_cut_and_any_chunks_give_the_reference(prompt: list[int], cuts: list[int], sizes: list[int]) -> None:
+def test_any_cut_and_any_chunks_give_the_reference(
+    prompt: list[int], cuts: list[int], sizes: list[int], recurrent: bool
+) -> None:
     ends = [0, *sorted(cuts), LAYERS]
     stages = [LayerRange(a, b) for a, b in pairwise(ends)]
-    stores = [sessions(stage) for stage in stages]
+    stores = [Bench(stage, recurrent=recurrent) for stage in stages]
     chunks, at = [], 0
     while at < len(prompt):
         n = sizes.pop() if sizes else 3
@@ -100,7 +119,7 @@ def test_any_cut_and_any_chunks_give_the_reference(prompt: list[int], cuts: list
 
 
 def test_every_mistake_changes_the_token() -> None:
-    stage = HashStage(LAYERS)
+    stage = HashArithmetic(LAYERS)
 
     def answer(plan: list[tuple[LayerRange, int]], prompt: tuple[int, ...] = (1, 2, 3)) -> bytes:
         """The residual after ``plan``: ranges, each with rows of another session before the prompt."""
@@ -182,22 +201,22 @@ def test_the_candidates_are_those_of_the_real_sampler() -> None:
 def test_told_logprobs_are_of_the_whole_distribution() -> None:
     assert sum(math.exp(logprob(rank)) for rank in range(95)) == pytest.approx(1.0)
     for seed in range(20):
-        choice = HashStage(LAYERS).choice(b"r" * 16, 5, Sampling(1.0, seed=seed, logprobs=20))
+        choice = HashArithmetic(LAYERS).choice(b"r" * 16, 5, Sampling(1.0, seed=seed, logprobs=20))
         assert choice.top[0] == (choice.argmax, logprob(0))
         assert choice.logprob == dict(choice.top).get(choice.token, choice.logprob)
 
 
 def test_rewinding_gives_the_same_again() -> None:
-    store = sessions()
+    store = Bench()
     store.run(run(S, WHOLE, 0, ids(1, 2, 3)), 0.0)
     first = store.run(run(S, WHOLE, 3, ids(4)), 0.0)
     store.run(run(S, WHOLE, 4, ids(9, 9)), 0.0)
-    assert store.run(run(S, WHOLE, 3, ids(4)), 0.0) == first
+    assert store.run(run(S, WHOLE, 3, ids(4)), 0.0).choices == first.choices
     assert store.length(S, WHOLE) == 4
 
 
 def test_missing_rows_are_named() -> None:
-    store = sessions(LayerRange(0, 3))
+    store = Bench(LayerRange(0, 3))
     with pytest.raises(NeedRows) as caught:
         store.run(run(S, LayerRange(0, 3), 5, ids(1)), 0.0)
     assert caught.value.have == 0
@@ -206,12 +225,12 @@ def test_missing_rows_are_named() -> None:
     with pytest.raises(NeedRows) as caught:
         store.boundary(S, LayerRange(0, 3), 1, 3)
     assert caught.value.have == 2
-    store.drop(S)
-    assert len(store) == store.kv_used_bytes == 0
+    answer(store.worker, DropSession(S))
+    assert len(store) == 0
 
 
 def test_bad_rows_and_ranges_are_refused_and_change_nothing() -> None:
-    store = sessions(LayerRange(0, 3))
+    store = Bench(LayerRange(0, 3))
     with pytest.raises(BadTensor):
         store.run(run(S, LayerRange(0, 3), 0, ids(256)), 0.0)
     bad = Run(S, LayerRange(0, 3), 0, 2, 2, 2, ids(1))
@@ -224,7 +243,7 @@ def test_bad_rows_and_ranges_are_refused_and_change_nothing() -> None:
 
 
 def test_reservations_are_granted_or_busy_and_idle_sessions_make_room() -> None:
-    store = sessions(kv_bytes=100 * 64 * LAYERS)
+    store = Bench(kv_bytes=100 * 64 * LAYERS)
     store.run(run(S, WHOLE, 0, ids(1), reserve=80), 0.0)
     with pytest.raises(Busy):
         store.run(run(T, WHOLE, 0, ids(1), reserve=80), 1.0)
@@ -232,7 +251,7 @@ def test_reservations_are_granted_or_busy_and_idle_sessions_make_room() -> None:
     store.run(run(T, WHOLE, 0, ids(1), reserve=80), IDLE_S)
     assert (store.length(S, WHOLE), store.length(T, WHOLE)) == (0, 1)
     with pytest.raises(Busy):
-        store.run(run(T, WHOLE, 1, ids(1), reserve=101), IDLE_S)
+        store.run(run(T, WHOLE, 1, ids(*[1] * 100)), IDLE_S)
 
 
 def test_one_forward_serves_all_who_wait() -> None:
@@ -274,7 +293,7 @@ def test_a_cancelled_leader_leaves_the_others_their_turn() -> None:
                     nursery.start_soon(one, 2)
                     nursery.start_soon(one, 3)
         assert len(out) == 2
-        assert engine.health().sessions == 2
+        assert trio.current_time() == pytest.approx(0.7)  # the pass that nobody wanted ended at once
         assert engine.health().queue_depth == 0
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -295,15 +314,16 @@ def test_a_session_that_is_dropped_in_a_forward_of_others_leaves_nothing() -> No
             with trio.move_on_after(0.6):  # in the second forward, which the one before it in the queue has begun
                 await one(3)
             engine.drop(SessionId(f"{3:032x}"))
+        await trio.testing.wait_all_tasks_blocked()
         assert engine.health().sessions == 2
 
         async def told() -> None:
             with pytest.raises(NeedRows):
                 await one(4)
 
-        async with (
-            trio.open_nursery() as nursery
-        ):  # and at the moment when it is done, which no cancelling can undo any more
+        async with trio.open_nursery() as nursery:  # and while it waits for its turn
+            nursery.start_soon(one, 1)
+            await trio.sleep(0.1)
             nursery.start_soon(told)
             await trio.testing.wait_all_tasks_blocked()
             engine.drop(SessionId(f"{4:032x}"))
@@ -378,10 +398,10 @@ def test_who_waits_when_the_engine_closes_hears_of_it() -> None:
 
 def test_a_long_session_takes_little_more_than_its_digests():
     """It lives in the daemon, and stays there as a kept prompt."""
-    stage, layers, tokens = HashStage(15), LayerRange(0, 15), 1000
+    stage, layers, tokens = HashArithmetic(15), LayerRange(0, 15), 1000
     state = stage.fresh(layers)
     tracemalloc.start()
     stage.extend(state, layers, [bytes(ROW_BYTES)] * tokens)
-    taken = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*hash_engine.py")])
+    taken = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*arithmetic.py")])
     tracemalloc.stop()
     assert sum(trace.size for trace in taken.traces) < 2 * tokens * len(layers) * ROW_BYTES

@@ -167,7 +167,7 @@ def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
         engine.busy_ms = 5.0
         await trio.sleep(HANGS_S - 1.0)
         assert supervisor.engine is engine, "slow is not dead"
-        engine._forwards += 1  # the step ends and another begins
+        engine.worker.vitals.tick += 1  # the step ends and another begins
         await trio.sleep(HANGS_S - 1.0)
         assert supervisor.engine is engine
         await trio.sleep(2.0)

@@ -12,6 +12,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
 from tests.fakes.drafts import ScriptedDrafts
+from tests.fakes.rehearsal import states
 from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
 LAYERS = 6
@@ -233,7 +234,7 @@ class Schedule:
         self.room.idle(100.0)
         for node in self.room.nodes.values():
             assert len(node.hops) == 0, f"node {int(node.id, 16)} still has sessions"
-            assert node.sessions is None or len(node.sessions) == 0, f"node {int(node.id, 16)} still has state"
+            assert node.worker is None or not states(node.worker), f"node {int(node.id, 16)} still has state"
 
 
 def run_schedule(seed: int, faults: int, *, calm: bool) -> Tally:

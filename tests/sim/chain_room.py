@@ -1,7 +1,8 @@
 """A room in virtual time: the chain's cores, the hash model and a network that can do anything.
 
-Every node has the real `HopTable`, every request the real `Session`; only engines' durations, the network and the directory's
-delay are made up. Events are (time, order, what). ``trace`` is the newest events, one a line, for when a run fails.
+Every node has the real `HopTable` and worker loop, every request the real `Session`; only engines' durations, the network and
+the directory's delay are made up. Events are (time, order, what). ``trace`` is the newest events, one a line, for when a run
+fails.
 """
 
 from __future__ import annotations
@@ -38,9 +39,13 @@ from meshd.chain.session import Session
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Ran
-from meshd.inference.hash_engine import HashSessions, HashStage
+from meshd.inference.hash_engine.stage import HashStage
+from meshd.inference.hash_engine.worker import HashWorker
+from meshd.inference.worker.messages import DropSession, Positions, ReadBoundary, Rows, WorkerConfig
+from meshd.models.hash_model import HashModel
 from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer, SessionId
 from tests.fakes.planner import FakePlanner
+from tests.fakes.rehearsal import answer, evict, states
 
 DIGEST = "hash-model"
 NOTICE_S = 2.0  # how late the directory learns of a death
@@ -61,7 +66,7 @@ class SimNode:
     layers: LayerRange | None
     step_s: float
     hops: HopTable
-    sessions: HashSessions | None = None
+    worker: HashWorker | None = None
     alive: bool = True
     frozen_at: float | None = None
     epoch: int = 1
@@ -103,11 +108,11 @@ class Running:
 
 
 class SimRoom:
-    def __init__(self, num_layers: int, seed: int, *, model_seed: int = 0) -> None:
+    def __init__(self, num_layers: int, seed: int, *, recurrent: bool = False) -> None:
         self.rng = random.Random(seed)
         self.now = 100.0
         self.num_layers = num_layers
-        self.stage = HashStage(num_layers, model_seed)
+        self.spec, self.recurrent = HashModel(num_layers).spec, recurrent
         self.nodes: dict[NodeId, SimNode] = {}
         self.running: dict[SessionId, Running] = {}
         self.directory = Directory(node_id(0))
@@ -139,8 +144,11 @@ class SimRoom:
         node.hops = HopTable(node.id)
         node.wake_at = math.inf
         if node.layers:
-            node.hops.held = HeldLayers(DIGEST, node.layers, node.generation, windows=node.arith == "hash")
-            node.sessions = HashSessions(self.stage, node.layers, kv_bytes=1 << 30, bytes_per_token_layer=64)
+            node.hops.held = HeldLayers(
+                DIGEST, node.layers, node.generation, windows=node.arith == "hash" and not self.recurrent
+            )
+            stage = HashStage(self.spec, node.layers, recurrent=self.recurrent)
+            node.worker = HashWorker(stage, WorkerConfig("", node.layers, prefix_bytes=None), lambda: self.now)
 
     def publish(self) -> None:
         """The directory as everybody sees it now."""
@@ -220,11 +228,11 @@ class SimRoom:
                     self._wake(one)
 
     def evict(self, number: int) -> None:
-        sessions = self.nodes[node_id(number)].sessions
-        if sessions and sessions.keys():
-            session, layers = self.rng.choice(sessions.keys())
+        worker = self.nodes[node_id(number)].worker
+        if worker and states(worker):
+            session, layers = self.rng.choice(states(worker))
             self.note("EVICT", short(node_id(number)), session[-4:], layers)
-            sessions.evict(session, layers)
+            evict(worker, (session, layers))
 
     def cut(self, a: int, b: int) -> None:
         """Nothing passes from a to b any more; a's link notices after its own silence."""
@@ -419,9 +427,8 @@ class SimRoom:
                     self.nodes[node].aborted.add((self.nodes[node].epoch, effect.ticket))
                 case Forget():
                     self.nodes[node].forgotten[effect.session] += 1  # what is under way for it is cancelled
-                    sessions = self.nodes[node].sessions
-                    if sessions is not None:
-                        sessions.drop(effect.session, effect.computed)
+                    if worker := self.nodes[node].worker:
+                        answer(worker, DropSession(effect.session, effect.computed))
 
     def _work(self, node: NodeId, job: Begin | Compute | ReadLog) -> None:
         one = self.nodes[node]
@@ -431,11 +438,11 @@ class SimRoom:
             delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))
 
         def settle() -> None:
-            if one.epoch != epoch or one.sessions is None or one.forgotten[job.session] != forgotten:
+            if one.epoch != epoch or one.worker is None or one.forgotten[job.session] != forgotten:
                 return
             if isinstance(job, Compute) and (epoch, job.ticket) in one.aborted:
                 return
-            outcome = _outcome(one.sessions, job, self.now)
+            outcome = _outcome(one.worker, job)
             if isinstance(outcome, Ran):
                 outcome = structs.replace(outcome, compute_ms=1000 * delay)
             self._hop_effects(node, one.hops.settle(job, outcome, self.now))
@@ -483,13 +490,14 @@ class SimRoom:
         self._wake_hops(self.nodes[to])
 
 
-def _outcome(sessions: HashSessions, job: Begin | Compute | ReadLog, now: float) -> Outcome:
-    if isinstance(job, Begin):
-        return Kept(sessions.open(job.opening, now))
+def _outcome(worker: HashWorker, job: Begin | Compute | ReadLog) -> Outcome:
     try:
+        if isinstance(job, Begin):
+            return Kept(Positions.read_untrusted(answer(worker, job.opening)).have)
         if isinstance(job, Compute):
-            return sessions.run(job.run, now)
-        return LoggedRows(sessions.boundary(job.session, job.layers, job.start, job.end))
+            return Ran.read_untrusted(answer(worker, job.run))
+        ask = ReadBoundary(job.session, job.layers, job.start, job.end - job.start)
+        return LoggedRows(Rows.read_untrusted(answer(worker, ask)).rows)
     except NeedRows as error:
         return Missing(error.have)
     except Busy as error:

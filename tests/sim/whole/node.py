@@ -68,7 +68,7 @@ class SlowLoader(StageLoader):
         await disk.read(progress)
         engine = await super().__call__(layers, generation, progress)
         if disk.wrong and isinstance(engine, HashEngine):
-            engine._stage._layer.reverse()
+            engine.worker.stage.model._layer.reverse()
         spoil(engine, disk._rng, share=disk.spoilt_copies)
         return engine
 

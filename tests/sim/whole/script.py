@@ -21,6 +21,7 @@ import trio
 
 from meshd.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine
+from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
 from tests.sim.whole.node import Device, SlowLoader
@@ -352,9 +353,7 @@ class Script:
         device = self._some(self.room.well)
         engine = device.engine if device is not None else None
         if isinstance(engine, HashEngine):
-            states = engine._sessions.keys()
-            for session, layers in states:
-                engine.evict(session, layers)
+            evict(engine.worker)
 
     # --- the end of a live run ----------------------------------------------------------------------------------------
 

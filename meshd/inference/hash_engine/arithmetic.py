@@ -1,0 +1,112 @@
+"""The rehearsal model's arithmetic. Layers have no weights, and the residual is a digest. Pure.
+
+Layer i at position p computes
+
+    kv[p], r' = split(H(seed, i, p, kv[p-1], r))
+
+so ``kv[p]`` digests all of the layer's input up to p. The head maps the last residual to an id in 32..126. A skipped, repeated or
+stale layer, a wrong position or another session's kv changes every later token. So an answer that equals the reference passed
+through the right layers in the right order. Released nodes compute the same, so no bit of this may change.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Final
+
+from meshd.errors import BadTensor
+from meshd.inference.engine import MAX_TOP, Choice, Sampling
+from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, drawn_rank, logprob, ranked
+from meshd.inference.schedule import ID_BYTES
+from meshd.vocabulary import LayerRange
+
+ROW_BYTES: Final = 16
+VOCABULARY: Final = 256
+
+
+@dataclass(slots=True)
+class Digests:
+    """What a text leaves in one range: each layer's ``kv``, of which only the last digest is read, and the rows that left."""
+
+    kv: list[bytearray]  # an object for each digest would take five times the memory
+    log: list[bytes] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.log)
+
+
+class HashArithmetic:
+    """The arithmetic of one model. Holds constants only."""
+
+    def __init__(self, num_layers: int, seed: int = 0) -> None:
+        self.num_layers = num_layers
+        self.name = f"hash:{num_layers}:{seed}:"
+        base = self.name.encode()
+        self._layer = [base + f"layer:{i}:".encode() for i in range(num_layers)]
+        self._embed = [blake2b(base + b"embed:%d" % i, digest_size=ROW_BYTES).digest() for i in range(VOCABULARY)]
+        self._head = base + b"head:"
+        self._draw = base + b"draw:"
+
+    def fresh(self, layers: LayerRange) -> Digests:
+        """An empty state for a session that will run ``layers``."""
+        return Digests([bytearray() for _ in range(len(layers))])
+
+    def rows_in(self, layers: LayerRange, rows: bytes, n: int) -> list[bytes]:
+        """The residuals of ``n`` rows: embedded ids at the model's start. Raises BadTensor."""
+        size = ID_BYTES if layers.start == 0 else ROW_BYTES
+        if len(rows) != n * size:
+            raise BadTensor(f"{len(rows)} bytes are not {n} rows of {size} bytes for layers {layers}")
+        if layers.start:
+            return [rows[i : i + ROW_BYTES] for i in range(0, len(rows), ROW_BYTES)]
+        ids = struct.unpack(f"<{n}i", rows)
+        if ids and not 0 <= min(ids) <= max(ids) < VOCABULARY:
+            raise BadTensor(f"a token id outside 0..{VOCABULARY - 1}")
+        return [self._embed[i] for i in ids]
+
+    def extend(self, state: Digests, layers: LayerRange, rows: list[bytes]) -> None:
+        """Run ``rows`` as the positions after the state's end; the outputs are appended to its log."""
+        for row in rows:
+            position = struct.pack("<i", len(state.log))
+            residual = row
+            for layer, digests in zip(self._layer[layers.start : layers.end], state.kv, strict=True):
+                before = digests[-ROW_BYTES:]
+                both = blake2b(layer + position + before + residual, digest_size=2 * ROW_BYTES).digest()
+                digests.extend(both[:ROW_BYTES])
+                residual = both[ROW_BYTES:]
+            state.log.append(residual)
+
+    def choice(self, row: bytes, position: int, sampling: Sampling, history: tuple[int, ...] = ()) -> Choice:
+        """The token for ``position`` after ``row``. Penalties make the ids so far part of the draw, as in a real model."""
+        seen = struct.pack(f"<{len(history)}i", *history) if sampling.needs_history else b""
+        digest = blake2b(self._head + row + seen, digest_size=16).digest()
+        greedy = FIRST_ID + int.from_bytes(digest[:4]) % RANKS
+        token = greedy
+        if sampling.temperature > 0.0:
+            key = struct.pack("<qq", sampling.seed & 0x7FFF_FFFF_FFFF_FFFF, position)
+            noise = blake2b(self._draw + digest + key, digest_size=8).digest()
+            token = ranked(greedy, drawn_rank(sampling, noise))
+        logit = 8.0 + digest[4] / 16.0
+        if sampling.logprobs is None:
+            return Choice(position, token, greedy, logit)
+        wanted = min(sampling.logprobs, MAX_TOP)
+        top = tuple((ranked(greedy, rank), logprob(rank)) for rank in range(wanted))
+        return Choice(position, token, greedy, logit, logprob((token - greedy) % RANKS), top)
+
+
+def reference(
+    prompt: tuple[int, ...], n: int, num_layers: int, seed: int = 0, *, sampling: Sampling | None = None
+) -> list[int]:
+    """Return the ``n`` tokens of a fault-free answer to ``prompt``: one stage, one step per token."""
+    model = HashArithmetic(num_layers, seed)
+    layers = LayerRange(0, num_layers)
+    state = model.fresh(layers)
+    draw = sampling or Sampling()
+    ids, tokens = list(prompt), list[int]()
+    for _ in range(n):
+        fresh = ids[len(state) :]
+        model.extend(state, layers, model.rows_in(layers, struct.pack(f"<{len(fresh)}i", *fresh), len(fresh)))
+        tokens.append(model.choice(state.log[-1], len(ids), draw, tuple(tokens)).token)
+        ids.append(tokens[-1])
+    return tokens

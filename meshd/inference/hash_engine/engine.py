@@ -1,0 +1,171 @@
+"""The rehearsal model as an `Engine` in the daemon's own process.
+
+It behaves like a worker: it computes one pass at a time, and calls that arrive meanwhile wait. A pass sleeps ``step_ms`` times
+its share of the model's layers, and ends early if all of its runs are withdrawn. What takes no time is answered at once, and a
+task exists only while calls wait.
+"""
+
+from __future__ import annotations
+
+import contextvars
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from meshd.errors import LinkLost
+from meshd.inference.engine import EngineHealth, EngineInfo
+from meshd.inference.hash_engine.stage import HashStage
+from meshd.inference.hash_engine.worker import HashWorker
+from meshd.inference.worker.client import WorkerClient
+from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker.rpc import Answer, Caller
+from meshd.kv_budget import tokens_held
+from meshd.links.interface import Message
+from meshd.vocabulary import LayerRange, ModelSpec
+
+DEFAULT_KV_BYTES: Final = 1 << 30
+MAX_BATCH: Final = 32
+
+
+class _Pacer(Caller):
+    """Drives a `HashWorker` in trio's time."""
+
+    def __init__(self, worker: HashWorker) -> None:
+        self._worker = worker
+        self.closed = False
+        self.pass_began: float | None = None
+        self._pass_items = 0
+        self._serving = False
+        self._pause = trio.CancelScope()  # of the batch window, or of a pass
+
+    def call(self, message: Message, answer: Answer) -> int:
+        if self.closed:
+            raise LinkLost("the engine was closed")
+        number = self._worker.call(message, answer)
+        self._arrived()
+        return number
+
+    def withdraw(self, number: int) -> None:
+        if self._worker.withdraw(number):
+            self._arrived()
+
+    def close(self) -> None:
+        self.closed = True
+        self._pause.cancel()
+        self._worker.fail_all(LinkLost("the engine was closed"))
+
+    def _arrived(self) -> None:
+        worker = self._worker
+        if self.pass_began is not None:
+            if worker.unwanted >= self._pass_items:
+                self._pause.cancel()
+            return
+        worker.receive()
+        if not (worker.loop.busy and worker.stage.step_ms):
+            worker.loop.work()
+        if self._serving:
+            self._pause.cancel()
+        elif worker.loop.busy:
+            self._serving = True
+            # It stands in for a worker process, so it belongs to no caller.
+            trio.lowlevel.spawn_system_task(self._serve, context=contextvars.copy_context())
+        worker.deliver()
+
+    async def _serve(self) -> None:
+        worker = self._worker
+        while not self.closed and (worker.loop.busy or worker.waiting):
+            if worker.stage.step_ms and (wait_s := worker.loop.wait_s()) > 0.0 and not await self._slept(wait_s):
+                continue
+            await self._pass()
+            if worker.waiting and not self.closed:
+                worker.receive()
+                worker.deliver()
+        if not self.closed:
+            worker.loop.work()  # its vitals follow the last calls
+        self._serving = False
+
+    async def _pass(self) -> None:
+        worker, stage = self._worker, self._worker.stage
+        before, self.pass_began = stage.items, trio.current_time()
+        worker.loop.work()
+        self._pass_items, owed_s, stage.owed_s = stage.items - before, stage.owed_s, 0.0
+        await self._slept(owed_s)
+        worker.deliver()  # first, so that the steps which the answers cause arrive together
+        self.pass_began = None
+
+    async def _slept(self, seconds: float) -> bool:
+        """False if it was woken."""
+        with trio.CancelScope() as self._pause:
+            await trio.sleep(seconds)
+        return not self._pause.cancelled_caught
+
+
+class HashEngine(WorkerClient):
+    """Layers ``layers`` of the rehearsal model described by ``spec``."""
+
+    def __init__(
+        self,
+        spec: ModelSpec,
+        layers: LayerRange,
+        *,
+        seed: int = 0,
+        step_ms: float = 0.0,
+        recurrent: bool = False,
+        generation: int = 1,
+        kv_bytes: int = DEFAULT_KV_BYTES,
+        max_batch: int = MAX_BATCH,
+        prefix_bytes: int | None = None,
+        prefix_ttl_s: float = 3600.0,
+    ) -> None:
+        stage = HashStage(spec, layers, seed=seed, step_ms=step_ms, recurrent=recurrent)
+        config = WorkerConfig(
+            "",
+            layers,
+            kv_budget_bytes=kv_bytes,
+            context=spec.context,
+            max_batch=max_batch,
+            digest=spec.digest,
+            prefix_bytes=prefix_bytes,
+            prefix_ttl_s=prefix_ttl_s,
+        )
+        self.worker = HashWorker(stage, config, trio.current_time)
+        self._pacer = _Pacer(self.worker)
+        info = EngineInfo(
+            spec=spec,
+            layers=layers,
+            dtype=spec.dtype,
+            arith=stage.arith,
+            layout=stage.layout,
+            deterministic=True,
+            rewinds=stage.packs,
+            generation=generation,
+            layer_ms_1=step_ms / spec.num_layers,
+            layer_ms_64=step_ms / spec.num_layers,
+            kv_tokens=tokens_held(spec, layers, kv_bytes),
+        )
+        super().__init__(self._pacer, info)
+
+    def health(self) -> EngineHealth:
+        worker, began = self.worker, self._pacer.pass_began
+        worker.vitals.generated(0)
+        health = worker.vitals.snapshot()
+        return replace(
+            health,
+            busy_ms=0.0 if began is None else (trio.current_time() - began) * 1e3,
+            queue_depth=health.queue_depth + worker.waiting,
+            alive=self._alive,
+            reason="" if self._alive else self._why(),
+            counters={**health.counters, "forwards": worker.stage.passes},
+        )
+
+    async def aclose(self) -> None:
+        self._pacer.close()
+        await trio.lowlevel.checkpoint()
+
+    @property
+    def _alive(self) -> bool:
+        return not self._pacer.closed
+
+    def _why(self) -> str:
+        return "closed"

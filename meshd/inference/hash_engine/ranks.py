@@ -1,0 +1,49 @@
+"""The rehearsal model's distribution: like `worker.sampling`, but on ranks instead of logits. Pure.
+
+The greedy id has rank 0, and each further rank is less likely by a constant factor. The decay is slow, so a wrong seed or
+position rarely gives the right token by chance. Order: temperature, top_k, top_p, min_p. Reported log-probabilities precede all
+of these. Penalties go into the digest (`arithmetic.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from functools import lru_cache
+from itertools import accumulate
+from typing import Final
+
+from meshd.inference.engine import Sampling
+
+FIRST_ID: Final = 32
+RANKS: Final = 95  # printable ASCII
+_STEP: Final = 0.125  # logit difference between adjacent ranks
+_TOTAL: Final = math.log(math.fsum(math.exp(-_STEP * rank) for rank in range(RANKS)))
+
+
+def logprob(rank: int) -> float:
+    """The model's own log-probability of a rank."""
+    return -_STEP * rank - _TOTAL
+
+
+def drawn_rank(sampling: Sampling, noise: bytes) -> int:
+    """The rank that ``noise`` (8 bytes, uniform) draws; ``temperature`` must not be 0."""
+    sums = _cumulated(sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p)
+    uniform = (int.from_bytes(noise) >> 11) * 2.0**-53
+    return min(bisect_right(sums, uniform * sums[-1]), len(sums) - 1)
+
+
+@lru_cache(maxsize=64)
+def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tuple[float, ...]:
+    """Return the cumulative weights of the leading ranks that can be sampled; at least one."""
+    weights = [math.exp(-_STEP * rank / temperature) for rank in range(min(top_k or RANKS, RANKS))]
+    reached = [0.0, *accumulate(weights)]
+    # Keep a rank if the mass before it is below top_p.
+    kept = sum(before < top_p * reached[-1] for before in reached[:-1]) if top_p < 1.0 else len(weights)
+    sums = [total for total, weight in zip(reached[1:], weights[: max(1, kept)], strict=False) if weight >= min_p]
+    return tuple(sums)
+
+
+def ranked(greedy: int, rank: int) -> int:
+    """The id that many ranks behind the greedy one."""
+    return FIRST_ID + (greedy - FIRST_ID + rank) % RANKS

@@ -1,0 +1,56 @@
+"""The rehearsal model's `Sampler`. It draws from the last residual, because the model has no logits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress
+
+from msgspec import structs
+
+from meshd.inference.engine import Choice, Constraint, Run, Sampling
+from meshd.inference.hash_engine.arithmetic import VOCABULARY, HashArithmetic
+from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, logprob
+from meshd.inference.worker.masks import Masks, byte_table
+from meshd.vocabulary import SessionId
+
+
+class HashSampler:
+    """Draws by digest, then applies a run's targets and constraint."""
+
+    def __init__(self, model: HashArithmetic) -> None:
+        self._model = model
+        self._masks = Masks(VOCABULARY, byte_table)
+
+    def choices(self, run: Run, logits: Sequence[bytes], position: int, earlier: Sequence[Choice]) -> list[Choice]:
+        choices = list(earlier)
+        for at, row in enumerate(logits, position):
+            drawn = [choice.token for choice in choices[len(run.targets) :]]
+            choice = self._model.choice(row, at, run.sampling or Sampling(), (*run.history, *drawn))
+            if len(choices) < len(run.targets):
+                choice = _with_token(choice, run.targets[len(choices)])
+            elif run.constraint is not None:
+                allowed = self._masks.allowed(run.session, run.constraint, run.history, drawn)
+                choice = _with_token(choice, _nearest_allowed(choice.token, allowed, run.constraint))
+            choices.append(choice)
+        return choices[len(earlier) :]
+
+    def drop(self, session: SessionId) -> None:
+        self._masks.drop(session)
+
+
+def _nearest_allowed(drawn: int, allowed: bytearray, constraint: Constraint) -> int:
+    """The best allowed id, ranked from the freely drawn one. Under a grammar, ids that close something rank higher, so that
+    answers end."""
+    bias, closers = dict(constraint.bias), (*b'"]}', *constraint.eos_ids) if constraint.grammar else ()
+
+    def score(token: int) -> float:
+        printable = FIRST_ID <= token < FIRST_ID + RANKS
+        rank = (token - drawn) % RANKS + (0 if printable or token in closers else RANKS)
+        return logprob(rank) / (1.5 if token in closers else 1.0) + bias.get(token, 0.0)
+
+    return max(compress(range(VOCABULARY), allowed), key=score)
+
+
+def _with_token(choice: Choice, token: int) -> Choice:
+    scored = None if choice.logprob is None else logprob((token - choice.argmax) % RANKS)
+    return structs.replace(choice, token=token, logprob=scored)

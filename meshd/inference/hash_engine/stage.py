@@ -1,0 +1,232 @@
+"""The rehearsal model as a `Stage`. Pure: rows are lists of digests, and the time that a pass should take is only added up.
+
+In the recurrent form, three layers of four keep only their latest digest, as a hybrid's layers keep only their present state.
+Such a session goes back only to a checkpoint, and its copies need snapshots. The tokens are the same in both forms.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from meshd.errors import NeedRows, RangeNotHeld
+from meshd.inference.engine import Sampling
+from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
+from meshd.inference.worker.copy_store import StateRows
+from meshd.inference.worker.prefix_cache import BLOCK_TOKENS
+from meshd.inference.worker.stage import Item
+from meshd.kv_budget import token_bytes
+from meshd.vocabulary import LayerRange, ModelSpec
+
+MOST_CHECKPOINTS: Final = 8  # of one session
+_PERIOD: Final = 4  # the last of so many layers is not recurrent
+_AFTER_IDS: Final = LayerRange(1, 2)  # any range that takes residuals
+
+
+class HashState:
+    """One session on ``layers``. ``checkpoints`` have the snapshots of earlier positions, in order."""
+
+    def __init__(self, stage: HashStage, layers: LayerRange) -> None:
+        self.layers = layers
+        self.digests = stage.model.fresh(layers)
+        self.checkpoints: dict[int, list[bytes]] = {}
+        self._stage = stage
+        self._recurrent = stage.recurrent_layers(layers)
+
+    @property
+    def have(self) -> int:
+        return len(self.digests.log)
+
+    @property
+    def nbytes(self) -> int:
+        return self.bytes_for(self.have)
+
+    def bytes_for(self, tokens: int) -> int:
+        return tokens * token_bytes(self._stage.spec, self.layers)
+
+    def reserve(self, tokens: int) -> None:
+        """Its buffers grow by themselves."""
+
+    def reach(self, end: int) -> int:
+        """The last position up to ``end`` at which it can be cut."""
+        if end >= self.have or not self._stage.checkpoints:
+            return min(end, self.have)
+        return max((position for position in self.checkpoints if position <= end), default=0)
+
+    def truncate(self, n: int) -> None:
+        if n >= self.have:
+            return
+        n = self.reach(n)
+        del self.digests.log[n:]
+        for kv in self.digests.kv:
+            del kv[n * ROW_BYTES :]
+        if n and self._stage.checkpoints:
+            self.resume(self.checkpoints[n])
+        self.checkpoints = {position: kept for position, kept in self.checkpoints.items() if position <= n}
+
+    def copy_from(self, source: HashState, tokens: int) -> None:
+        self.digests.kv, self.digests.log = [kv.copy() for kv in source.digests.kv], source.digests.log.copy()
+        self.checkpoints = source.checkpoints.copy()
+        self.truncate(tokens)
+
+    def snapshots(self) -> list[bytes]:
+        """The present state of each layer; empty for one that is not recurrent."""
+        pairs = zip(self.digests.kv, self._recurrent, strict=True)
+        return [bytes(kv[-ROW_BYTES:]) if recurrent else b"" for kv, recurrent in pairs]
+
+    def resume(self, snapshots: Sequence[bytes]) -> None:
+        """Leave the recurrent layers nothing but these states."""
+        for kv, recurrent, snapshot in zip(self.digests.kv, self._recurrent, snapshots, strict=True):
+            if recurrent:
+                kv[:] = snapshot
+
+    def checkpoint(self) -> None:
+        """Keep the present state, in place of the oldest if need be."""
+        self.checkpoints[self.have] = self.snapshots()
+        if len(self.checkpoints) > MOST_CHECKPOINTS:
+            del self.checkpoints[next(iter(self.checkpoints))]
+
+
+class HashStage:
+    """A `CopyingStage` and a `RecurrentStage`. ``step_ms`` is for a pass through all of the model's layers, whatever its rows."""
+
+    hidden_size = log_bytes = ROW_BYTES
+    vocab_size = VOCABULARY
+    arith = "hash"
+    block_rows = BLOCK_TOKENS
+    runs_ahead = False
+    pool_bytes = 0
+
+    def __init__(
+        self, spec: ModelSpec, layers: LayerRange, *, seed: int = 0, step_ms: float = 0.0, recurrent: bool = False
+    ) -> None:
+        if layers.end > spec.num_layers:
+            raise RangeNotHeld(f"{spec.name} has {spec.num_layers} layers, not {layers}")
+        self.model = HashArithmetic(spec.num_layers, seed)
+        self.spec, self.layers, self.num_layers, self.dtype = spec, layers, spec.num_layers, spec.dtype
+        self.checkpoints = recurrent
+        self.packs = self.splits_blocks = not recurrent
+        self.layout = "hash recurrent 1" if recurrent else "hash 1"
+        self.before_growth: Callable[[], None] = lambda: None
+        self.step_ms = step_ms
+        self.owed_s = 0.0  # what its passes should have taken, until its worker has waited for that
+        self.passes = self.items = 0
+
+    def recurrent_layers(self, layers: LayerRange) -> list[bool]:
+        """Which of ``layers`` keep only their present state."""
+        return [self.checkpoints and (layer + 1) % _PERIOD > 0 for layer in range(layers.start, layers.end)]
+
+    def state(self, layers: LayerRange) -> HashState:
+        if not self.layers.covers(layers):
+            raise RangeNotHeld(f"layers {layers} are not held here, {self.layers} are", held=self.layers)
+        return HashState(self, layers)
+
+    def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[list[bytes]]:  # noqa: ARG002  # see `sampler`
+        for item in items:
+            item.state.truncate(item.start)
+            if item.state.have < item.start:
+                raise NeedRows(item.state.have)
+        self._spend(layers, len(items))
+        return [self._extend(item) for item in items]
+
+    def _extend(self, item: Item) -> list[bytes]:
+        state: HashState = item.state
+        if self.checkpoints:
+            for position, row in enumerate(item.rows, item.start):
+                if position and (position == item.prompt_len or position % self.block_rows == 0):
+                    state.checkpoint()
+                self.model.extend(state.digests, state.layers, [row])
+            state.resume(state.snapshots())
+        else:
+            self.model.extend(state.digests, state.layers, item.rows)
+        return state.digests.log[state.have - item.emit :]
+
+    def _spend(self, layers: LayerRange, items: int) -> None:
+        self.owed_s += self.step_ms * len(layers) / self.num_layers / 1e3
+        self.passes += 1
+        self.items += items
+
+    def boundary(self, state: Any, start: int, end: int) -> list[bytes]:
+        if end > state.have:
+            raise NeedRows(state.have)
+        rows: list[bytes] = state.digests.log[start:end]
+        if not all(rows):  # restored from a copy without a log
+            raise NeedRows(start)
+        return rows
+
+    def embed(self, ids: list[bytes]) -> list[bytes]:
+        """`HashCodec` has embedded them."""
+        return ids
+
+    def forward(self, layers: LayerRange, rows: list[bytes]) -> list[bytes]:
+        digests = self.model.fresh(layers)
+        self.model.extend(digests, layers, rows)
+        self._spend(layers, 1)
+        return digests.log
+
+    def lm_head(self, rows: list[bytes]) -> list[bytes]:
+        """The greedy id has its logit, every other id zero: enough for an argmax and its margin."""
+        choices = (self.model.choice(row, 0, Sampling()) for row in rows)
+        return [
+            (bytes(4 * each.argmax) + struct.pack("<f", each.logit)).ljust(4 * VOCABULARY, b"\0") for each in choices
+        ]
+
+    # --- copies -------------------------------------------------------------------------------------------------------
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [(0, ROW_BYTES) if recurrent else (ROW_BYTES, 0) for recurrent in self.recurrent_layers(layers)]
+
+    def is_finite(self, _rows: StateRows, /) -> bool:
+        return True
+
+    def read_rows(self, state: HashState, part: LayerRange, start: int, end: int) -> StateRows:
+        layers = zip(state.digests.kv[part.start - state.layers.start :], self.sizes(part), strict=False)
+        planes = [memoryview(kv[start * width : end * width]) for kv, (width, _) in layers]
+        log = state.digests.log[start:end]
+        logged = part.end == state.layers.end and all(log)
+        return StateRows(start, end - start, planes, memoryview(b"".join(log if logged else ())))
+
+    def write_rows(self, state: HashState, parts: Iterable[StateRows], _end: int) -> None:
+        for rows in parts:
+            for kv, plane in zip(state.digests.kv, rows.planes, strict=True):
+                kv.extend(plane)
+            state.digests.log += [bytes(rows.log[row * ROW_BYTES :][:ROW_BYTES]) for row in range(rows.n)]
+            state.resume(rows.snapshots)
+        if self.checkpoints:
+            state.checkpoint()
+
+    def snapshots(self, state: HashState) -> list[bytes]:
+        return state.snapshots()
+
+    def reach(self, state: HashState, end: int) -> int:
+        return state.reach(end)
+
+    # --- it has neither a pool nor threads ----------------------------------------------------------------------------
+
+    def resize_kv(self, kv_bytes: int) -> None: ...
+    def use_threads(self, threads: int) -> None: ...
+    def shrink(self) -> None: ...
+    def expect(self, layers: LayerRange, tokens: int) -> None: ...
+
+    def rest(self) -> bool:
+        return False
+
+
+class HashCodec:
+    """The rehearsal model's `RowCodec`. Ids become their embeddings at once."""
+
+    def __init__(self, model: HashArithmetic) -> None:
+        self._model = model
+
+    def ids_untrusted(self, body: bytes, n: int) -> list[bytes]:
+        return self._model.rows_in(LayerRange(0, 1), body, n)
+
+    def residual_untrusted(self, body: bytes, n: int) -> list[bytes]:
+        return self._model.rows_in(_AFTER_IDS, body, n)
+
+    def to_bytes(self, rows: list[bytes]) -> bytes:
+        return b"".join(rows)
+
+    def size_bytes(self, rows: list[bytes]) -> int:
+        return sum(map(len, rows))

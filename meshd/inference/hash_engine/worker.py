@@ -1,0 +1,103 @@
+"""A worker without a process: the loop of every engine over a `HashStage`, with lists in place of the socket.
+
+It never waits. Its driver decides when the loop works and when the answers leave: `engine.py`, or a simulator.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from meshd.errors import EngineFailed, MeshdError
+from meshd.inference.hash_engine.sampler import HashSampler
+from meshd.inference.hash_engine.stage import HashCodec, HashStage
+from meshd.inference.worker import framing
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.loop import Loop
+from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker.rpc import Answer
+from meshd.links.interface import Message
+
+
+class HashWorker:
+    """``clock`` is monotonic seconds. The loop's own clock is ahead of it by what the stage owes."""
+
+    def __init__(self, stage: HashStage, config: WorkerConfig, clock: Callable[[], float]) -> None:
+        self.stage, self._clock = stage, clock
+        self._numbers = itertools.count(1)
+        self._calls: dict[int, Answer] = {}
+        self._arrivals: list[WorkerCall | Withdrawn] = []
+        self._outcomes: deque[tuple[int, Message | MeshdError]] = deque()
+        self.vitals = Vitals(self._now)
+        self.vitals.kv_total = config.kv_budget_bytes
+        codec, sampler = HashCodec(stage.model), HashSampler(stage.model)
+        self.loop = Loop(
+            stage,
+            self,
+            config,
+            self.vitals,
+            self._now,
+            codec=codec,
+            sampler=sampler,
+            fewest_rows=config.prefill_rows,
+            copying=True,
+        )
+
+    def _now(self) -> float:
+        return self._clock() + self.stage.owed_s
+
+    def call(self, message: Message, answer: Answer) -> int:
+        """Queue a call for `receive`; return its number."""
+        number = next(self._numbers)
+        self._calls[number] = answer
+        self._arrivals.append(WorkerCall(number, message, self._clock()))
+        return number
+
+    def withdraw(self, number: int) -> bool:
+        """Cancel a call. False if it was answered."""
+        if wanted := self._calls.pop(number, None) is not None:
+            self._arrivals.append(Withdrawn(number))
+        return wanted
+
+    def receive(self) -> None:
+        """Give the loop what has arrived."""
+        self.loop.expire()
+        self.loop.receive(self.take(0.0))
+
+    @property
+    def unwanted(self) -> int:
+        """How many of the answers that have not left were withdrawn."""
+        return sum(number not in self._calls for number, _ in self._outcomes)
+
+    def deliver(self) -> None:
+        """Let the answers leave. Their receivers may call again."""
+        while self._outcomes:
+            number, outcome = self._outcomes.popleft()
+            if answer := self._calls.pop(number, None):
+                answer(outcome)
+
+    def fail_all(self, error: MeshdError) -> None:
+        """Answer every open call with ``error``."""
+        self._outcomes = deque((number, error) for number in self._calls)
+        self.deliver()
+
+    # --- loop.Answers -------------------------------------------------------------------------------------------------
+
+    @property
+    def waiting(self) -> int:
+        return len(self._arrivals)
+
+    def take(self, _timeout_s: float, /) -> Sequence[WorkerCall | Withdrawn]:
+        taken, self._arrivals = self._arrivals, []
+        return taken
+
+    def reply(self, number: int, message: Message | None = None) -> None:
+        self._outcomes.append((number, message or framing.DONE))
+
+    def fail(self, number: int, error: Exception) -> None:
+        self._outcomes.append((number, error if isinstance(error, MeshdError) else EngineFailed(str(error))))
+
+    def corked(self) -> AbstractContextManager[None]:
+        return nullcontext()
