@@ -24,6 +24,7 @@ import platformdirs
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
+from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.names import ascii_name, without_host
 from meshd.vocabulary import MAX_MODELS, Endpoint, LayerRange, is_model_name, is_node_name
@@ -174,6 +175,15 @@ def model_name(text: str) -> str:
             f"and started as {base}"
         )
     return f"{base}{variant}{dtype.lower()}"
+
+
+def _draft(text: str) -> str:
+    if text.lower() in ("auto", "off"):
+        return text.lower()
+    if not text.startswith("hash:"):
+        return model_name(text)
+    parse_hash_draft(text)
+    return text
 
 
 def _name(text: str) -> str:
@@ -405,6 +415,12 @@ class Config:
     copies: bool = _option(_bool, True, "", "copy the state of running answers to a replica, so a failover is quick")
     copy_mbit: float | None = _option(
         _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
+    )
+    draft: str = _option(
+        _draft,
+        "auto",
+        "M",
+        "what guesses tokens to speed answers up: auto, off, or a small model with the same vocabulary",
     )
     tensor_parallel: bool = _option(
         _bool, False, "", "share the matrix products of answers with a replica on a wired link that also sets this"

@@ -265,6 +265,11 @@ def timings_json(timings: Timings) -> dict[str, Any]:
     return document
 
 
+def drafts_json(timings: Timings) -> dict[str, Any]:
+    """``drafts``: what guessed tokens, and how many of its guesses came true."""
+    return {"source": timings.draft_source, "proposed": timings.drafted_tokens, "accepted": timings.accepted_tokens}
+
+
 def usage_json(prompt: int, completion: int, cached: int) -> dict[str, Any]:
     """``usage`` as OpenAI spells it."""
     return {

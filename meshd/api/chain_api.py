@@ -15,6 +15,7 @@ from meshd.api.answer import (
     AnswerStream,
     answer_headers,
     answering,
+    drafts_json,
     last_words,
     recoveries_json,
     route_json,
@@ -216,6 +217,7 @@ def _whole(
         "routing": {"mode": report.routing.mode, "signature": report.routing.signature},
         "recoveries": recoveries_json(report.recoveries, directory),
         "timings": timings_json(report.timings),
+        "drafts": drafts_json(report.timings),
     }
 
 
@@ -239,6 +241,7 @@ async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Reques
         "routing": {"mode": "cold", "signature": ""},
         "recoveries": [],
         "timings": {"ttft_ms": 0, "total_ms": 0, "tokens_per_s": 0},
+        "drafts": {"source": "none", "proposed": 0, "accepted": 0},
     }
     if not asked.stream:
         return json_response(document)

@@ -586,7 +586,10 @@ class Entry:
             routing=RouteUse(planned.mode, planned.signature),
             recoveries=tuple(answer.recoveries),
             timings=replace(
-                answer.timings(), drafted_tokens=core.pipeline.proposed, accepted_tokens=core.pipeline.accepted
+                answer.timings(),
+                drafted_tokens=core.pipeline.proposed,
+                accepted_tokens=core.pipeline.accepted,
+                draft_source=core.pipeline.source,
             ),
             cached_tokens=core.cached,
         )

@@ -94,6 +94,7 @@ class Timings:
     tokens_per_s: float
     drafted_tokens: int = 0
     accepted_tokens: int = 0
+    draft_source: str = "none"  # the `Drafts.source` that guessed most
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ import trio
 
 from meshd.admission.service import AdmissionService
 from meshd.api.answer import answer_fields
-from meshd.chain.drafts import prompt_lookup
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
 from meshd.chain.service import ChainService
 from meshd.config import Config
@@ -26,6 +25,7 @@ from meshd.election.demand import ModelUsage
 from meshd.errors import NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
+from meshd.hosting.draft_sources import DraftService
 from meshd.hosting.pairing import PairingService
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
@@ -74,13 +74,14 @@ class ModelHost:
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
+        self.drafts = DraftService(config, served, memory)
         self.chain = ChainService(
             *common,
             served=served,
             planner=planner,
             max_requests=config.max_sessions,
             max_relayed=config.max_sessions,
-            drafts=[prompt_lookup],
+            drafts=self.drafts.sources,
             max_computing=config.batch + config.max_queue,
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
@@ -145,6 +146,7 @@ class ModelHost:
                     nursery.start_soon(self.admission.run)
                     nursery.start_soon(self.copies.run)
                     nursery.start_soon(self.pairing.run)
+                    nursery.start_soon(self.drafts.run, self.serving)
                     nursery.start_soon(serve)
         finally:
             self.closed.set()

@@ -42,6 +42,7 @@ class NodeMemory:
     def __init__(self, config: Config) -> None:
         self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
         self._replicas: list[Replica] = []
+        self._lent_bytes = 0
 
     @contextlib.contextmanager
     def shared_with(self, replica: Replica) -> Iterator[None]:
@@ -52,6 +53,22 @@ class NodeMemory:
         finally:
             self._replicas.remove(replica)
             self.divide()
+
+    @contextlib.contextmanager
+    def lent(self, size_bytes: int) -> Iterator[None]:
+        """Count a draft model against the KV. Plans do not see it, since it leaves when `left_bytes` falls below 0."""
+        self._lent_bytes += size_bytes
+        try:
+            self.divide()
+            yield
+        finally:
+            self._lent_bytes -= size_bytes
+            self.divide()
+
+    @property
+    def left_bytes(self) -> int:
+        """What engines and draft models leave of the budget at this moment."""
+        return self._budget_bytes - self._lent_bytes - sum(replica.occupied_bytes for replica in self._replicas)
 
     @property
     def free_bytes(self) -> int:
@@ -73,9 +90,8 @@ class NodeMemory:
     def divide(self) -> dict[Replica, int]:
         """Give every engine its part of the KV, and return the parts."""
         holders = [replica for replica in self._replicas if replica.in_memory]
-        left_bytes = self._budget_bytes - sum(replica.occupied_bytes for replica in holders)
         parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in holders]
-        shares = dict(zip(holders, kv_shares(self._capacity_mb, self.settings, left_bytes, parts), strict=True))
+        shares = dict(zip(holders, kv_shares(self._capacity_mb, self.settings, self.left_bytes, parts), strict=True))
         for replica, kv_bytes in shares.items():
             replica.resize(kv_bytes)
         return shares

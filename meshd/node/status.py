@@ -167,7 +167,7 @@ class ThisNode:
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
-                *(warning for each in hosts for warning in each.serving.integrity.warnings),
+                *(warning for each in hosts for warning in (*each.serving.integrity.warnings, *each.drafts.warnings)),
                 *self._supply.warnings,
                 *self._disk.warnings,
                 *self._unadvertised,

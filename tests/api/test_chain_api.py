@@ -65,6 +65,7 @@ def test_a_whole_answer_has_every_field() -> None:
             }
         ],
         "timings": {"ttft_ms": 31.0, "total_ms": 62.0, "tokens_per_s": 32.1},
+        "drafts": {"source": "none", "proposed": 0, "accepted": 0},
     }
     assert answer.headers["x-mesh-route"] == "n1[0:15]->n2[15:30]"
     assert answer.headers["x-mesh-mode"] == "exploit"

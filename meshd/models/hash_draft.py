@@ -1,0 +1,32 @@
+"""The rehearsal draft, which guesses for the rehearsal model: ``--draft hash:right=P[,step_ms=T]``. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.errors import UsageError
+
+_NAME: Final = re.compile(r"hash:right=(100|[0-9]{1,2})(?:,step_ms=([0-9]{1,9}(?:\.[0-9]{1,6})?))?")
+
+
+@dataclass(frozen=True, slots=True)
+class HashDraft:
+    """It is right ``percent`` of the time, and sleeps ``step_ms`` for a guess."""
+
+    percent: int
+    step_ms: float = 0.0
+
+    def guess(self, position: int, token: int) -> int:
+        """Its guess for a position at which the rehearsal model draws ``token``."""
+        lot = int.from_bytes(hashlib.sha256(b"%d %d" % (position, token)).digest()[:4]) % 100
+        return token if lot < self.percent else token ^ 1
+
+
+def parse_hash_draft(text: str) -> HashDraft:
+    """Raises UsageError."""
+    if (match := _NAME.fullmatch(text)) is None:
+        raise UsageError(f"--draft {text!r}: hash:right=P[,step_ms=T] with P from 0 to 100 is wanted")
+    return HashDraft(int(match[1]), float(match[2] or 0.0))
