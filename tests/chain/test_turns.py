@@ -42,11 +42,12 @@ def half_right(request, rng):
     return ScriptedDrafts((*request.prompt, *reference(request.prompt, TOKENS, LAYERS)), rng, 0.8)
 
 
-@pytest.mark.parametrize("drafts", [False, True])
+@pytest.mark.parametrize(("drafts", "recurrent"), [(False, False), (True, False), (False, True)])
 @pytest.mark.parametrize("first", ["Hi", "Tell me more. " * 20])
 @virtual
-async def test_only_the_last_token_of_the_history_is_computed(first, drafts):
+async def test_only_the_last_token_of_the_history_is_computed(first, drafts, recurrent):
     async with open_room() as room:
+        room.recurrent = recurrent
         room.drafts = lambda request: half_right(request, Random(len(first))) if drafts else None
         await three_stages(room)
         history, _ = await said(room, turn((), first), 9)
@@ -171,13 +172,22 @@ def watch_kernels(room, schedules, wrong):
         node.service.steps.subscribe(check)
 
 
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(10, 60))])
+@pytest.mark.parametrize(
+    ("seed", "recurrent"),
+    [
+        pytest.param(seed, recurrent, marks=pytest.mark.soak if seed >= quick else ())
+        for recurrent, quick in ((False, 10), (True, 3))
+        for seed in range(60)
+    ],
+)
 @virtual
-async def test_faults_at_any_turn_change_no_token(seed):
+async def test_faults_at_any_turn_change_no_token(seed, recurrent):
     """Each seed has four faults: three of stages, and the death of the entry."""
     rng, schedules, wrong = Random(seed), {}, []
     cuts = [rng.randrange(1, LAYERS) for _ in range(3)]
-    async with room_of(*(LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))), WHOLE) as room:
+    async with room_of(
+        *(LayerRange(*ends) for cut in cuts for ends in ((0, cut), (cut, LAYERS))), WHOLE, recurrent=recurrent
+    ) as room:
         room.drafts = lambda request: half_right(request, rng)
         watch_kernels(room, schedules, wrong)
         for number in range(1, 8):

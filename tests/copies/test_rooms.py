@@ -39,9 +39,9 @@ def virtual(test):
 
 
 @contextlib.asynccontextmanager
-async def room_of(*ranges, **settings):
+async def room_of(*ranges, recurrent=False, **settings):
     async with open_room() as room:
-        room.copying = CopySettings(**settings)
+        room.copying, room.recurrent = CopySettings(**settings), recurrent
         for number, layers in [*enumerate(ranges, 1), (ENTRY, None), (OTHER_ENTRY, None)]:
             await room.add(number, layers, step_ms=40.0)
         yield room

@@ -38,11 +38,12 @@ class Schedule:
     """One seed: a room with three stages, their replicas and wider nodes; requests one after the other and side by side.
 
     ``calm`` keeps node 1 and the nodes 2 and 3 (a full set of layers) out of the faults, so every request must be answered.
+    One seed of five has a hybrid, whose sessions go back only to checkpoints.
     """
 
     def __init__(self, seed: int, *, calm: bool) -> None:
         self.rng = random.Random(seed)
-        self.room = SimRoom(LAYERS, seed)
+        self.room = SimRoom(LAYERS, seed, recurrent=seed % 5 == 2)
         self.tally = Tally(seed)
         self.calm = calm
         self.prompts: list[tuple[int, ...]] = []
