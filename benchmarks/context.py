@@ -1,7 +1,8 @@
 """The announced context on three nodes of unequal memory, none of which holds SmolLM2-135M in Q8_0 alone.
 
 A prompt of 0.95 of it must be answered, and one token more than it must get 400. ``to_free`` compares it with the tokens that all
-memory beside the weights could hold. ``CONTEXT_CAPACITIES_MB`` lists the nodes' capacities.
+memory beside the weights could hold on that route, where each stage also logs what it sends on. ``to_free_kv`` counts keys and
+values only. ``CONTEXT_CAPACITIES_MB`` lists the nodes' capacities.
 """
 
 import os
@@ -40,7 +41,8 @@ def run():
         layers=list(map(str, held)),
         context=context,
         answered=answer["usage"]["total_tokens"],
-        to_free=context / min(free_bytes // token_bytes(spec, spec.whole), spec.context),
+        to_free=context / min(free_bytes // sum(token_bytes(spec, part) for part in held), spec.context),
+        to_free_kv=context / min(free_bytes // token_bytes(spec, spec.whole), spec.context),
     )
 
 

@@ -34,6 +34,7 @@ class ModelUsage:
         self._idle_since = now
         self._busy_until = self._numbered_at = -math.inf
         self._pause_s = 0.0  # between its last two requests, if it stayed busy in between
+        self._by_client = False  # its last use was a request, so the time since then is a client's pause
         self.asked = False  # somebody told the room to serve it, and it is not covered yet
         self.dormant = False  # it is only listed, and nobody has used it since
 
@@ -43,8 +44,8 @@ class ModelUsage:
 
     def served(self, now: float) -> None:
         """The model that was asked for is covered. That counts as a use."""
-        self.asked = False
-        self.ended(self._asked_s, now)
+        self.asked, self._by_client = False, False
+        self.ended_at, self._busy_until = now, now + BUSY_S
 
     def rest(self) -> None:
         """The model is only listed: it stays unloaded until its first request."""
@@ -53,12 +54,13 @@ class ModelUsage:
     def began(self, now: float) -> None:
         """A request has come."""
         if not self.running:
-            self._pause_s = now - self.ended_at if now < self._busy_until else 0.0
+            self._pause_s = now - self.ended_at if self._by_client and now < self._busy_until else 0.0
         self.running += 1
 
     def ended(self, keep_s: float | None, now: float) -> None:
         """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
         self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S
+        self._by_client = True
 
     def left_s(self, default_s: float, now: float) -> float:
         """Seconds until the keep-alive is over."""

@@ -525,8 +525,14 @@ class Elector:
         """How long a step stands before it is taken, so that the others can object."""
         if self._pinned is not None or self._takes_whole_anyway():
             return 0.0
-        waits = self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
-        return self._settings.haste_s if waits else self._settings.claim_s
+        return self._settings.haste_s if self._request_waits() else self._settings.claim_s
+
+    def _request_waits(self) -> bool:
+        return self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
+
+    def _hurries(self) -> bool:
+        """Whether a request waits for another model while this one answers nobody in the room."""
+        return self._request_waits() and self.demand < Demand.BUSY
 
     def _takes_whole_anyway(self) -> bool:
         """True if this node takes the whole model whatever the others hold, so that there is nothing to listen for."""
@@ -723,7 +729,7 @@ class Elector:
             return self._give_up(now, self._settings.move_every_s)
         if self._around.busy:
             task.began = now
-        if now - task.began < self._settings.quiet_s:
+        if now - task.began < self._settings.quiet_s * (0.5 if self._hurries() else 1.0):
             task.due = now + _LOOK_S
             return []
         task.phase, task.due = "dropping", NEVER

@@ -52,6 +52,7 @@ class ResidencyService:
         self._outlook = Outlook(roster.self_id, memory.settings)
         self._residents: dict[ModelHost, _Resident] = {}
         self._needed = trio.Event()
+        self._asked_for = trio.Event()  # a request has begun to wait
         self._views: dict[str, Directory] = {}
         self._layout = EMPTY  # as the adverts in these views show it
         self._shown: object = None
@@ -63,7 +64,9 @@ class ResidencyService:
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
-            await trio.sleep(HURRY_S if self._waiting() else LOOK_S)
+            with trio.move_on_after(HURRY_S if self._waiting() else LOOK_S):
+                self._asked_for = trio.Event()
+                await self._asked_for.wait()
 
     @property
     def shares(self) -> bool:
@@ -118,6 +121,7 @@ class ResidencyService:
         began = progressed_at = trio.current_time()
         best: dict[tuple[str, str, str], float] = {}
         host.usage.waiting.append(began)
+        self._asked_for.set()
         try:
             while gaps := self._awaited(host):
                 now = trio.current_time()

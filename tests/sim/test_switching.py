@@ -28,11 +28,11 @@ async def room_for_one(script, capacities, load_s):
 
 
 @ROOMS
-def test_one_client_waits_for_the_load_and_three_seconds_at_most(capacities, load_s):
+def test_one_client_waits_for_the_load_and_two_seconds_at_most(capacities, load_s):
     async def play(script):
         devices = await room_for_one(script, capacities, load_s)
         waits = [await script.answered(devices[turn % len(devices)], (B, A)[turn % 2]) for turn in range(3)]
-        assert load_s < min(waits) <= max(waits) <= load_s + 3.0
+        assert load_s < min(waits) <= max(waits) <= load_s + 2.0
 
     story(play)()
 
@@ -46,7 +46,7 @@ def test_two_clients_take_turns_and_loading_takes_half_of_the_time_at_most(capac
         async def client(device, layers):
             while True:
                 waits[layers].append(await script.answered(device, layers))
-                await trio.sleep(1.5)
+                await trio.sleep(1.0)  # less than a change of model takes, so the clients compete
 
         before = len(script.room.changes)
         with trio.move_on_after(span_s):
