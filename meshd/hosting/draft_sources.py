@@ -53,6 +53,7 @@ class DraftService:
         self._loaded: DraftModel | None = None
         self._asked_at = trio.current_time()
         self._trouble = ""
+        self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -66,11 +67,10 @@ class DraftService:
         """Keep the small model loaded while it is of use, until cancelled."""
         if self._name in ("auto", "off"):
             return
-        large, pause_s = await serving.found(), FIRST_PAUSE_S
+        large = await serving.found()
         while True:
             while not self._wanted or self._served.stage.loading is not None:
                 await trio.sleep(LOOK_S)
-            began = trio.current_time()
             async with trio.open_nursery() as nursery:
                 try:
                     await self._keep(nursery, large, serving.placement.gpu)
@@ -79,9 +79,8 @@ class DraftService:
                         log.warning("draft model %s: %s", self._name, error.message)
                     self._trouble = error.message
                 nursery.cancel_scope.cancel()
-            pause_s = FIRST_PAUSE_S if trio.current_time() > began + LONGEST_PAUSE_S else pause_s
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            await trio.sleep(self._pause_s)
+            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
 
     @property
     def _wanted(self) -> bool:
@@ -134,6 +133,7 @@ class DraftService:
                 await trio.sleep(LOOK_S)
         finally:
             self._loaded, loaded.closed = None, True
+            self._pause_s = FIRST_PAUSE_S if loaded.tried else self._pause_s
             with trio.CancelScope(shield=True):
                 await loaded.engine.aclose()
 

@@ -107,6 +107,7 @@ class Outcome:
 class Room:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.drafts = None  # the rehearsal model never repeats itself: lookup finds nothing
+        self.source = None  # in their place, one that computes its guesses
         self.prefix_bytes: int | None = None
         self.max_batch = 32
         self.copying: CopySettings | None = None
@@ -149,7 +150,7 @@ class Room:
             rng=random.Random(number * 1000 + epoch),
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
-            drafts=[lambda request, _wake: self.drafts(request) if self.drafts else NgramDrafts()],
+            drafts=[self.source or (lambda request, _wake: self.drafts(request) if self.drafts else NgramDrafts())],
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
         node.served, node.roster = served, roster

@@ -122,7 +122,13 @@ class Box(Loopback):
 
 
 @contextlib.contextmanager
-def boxed(model: str, places: Mapping[str, LayerRange | None], *flags: str, store: Path | None = None) -> Iterator[Box]:
+def boxed(
+    model: str,
+    places: Mapping[str, LayerRange | None],
+    *flags: str,
+    store: Path | None = None,
+    own_flags: Mapping[str, Sequence[str]] | None = None,
+) -> Iterator[Box]:
     """Start a `Box` without waiting until it is ready. ``places`` maps node names to layers."""
     with NetLab(len(places) + 1) as net, LocalRoom(model, store=store, common=flags) as room:
         ring = KeyRing((MeshKey.generate(),))
@@ -130,5 +136,6 @@ def boxed(model: str, places: Mapping[str, LayerRange | None], *flags: str, stor
         room.key = ring.api_key()
         box = Box(room, net)
         for name, layers in places.items():
-            box.add(name, *(("--capacity-mb", "0") if layers is None else ("--layers", str(layers))))
+            place = ("--capacity-mb", "0") if layers is None else ("--layers", str(layers))
+            box.add(name, *place, *(own_flags or {}).get(name, ()))
         yield box
