@@ -46,6 +46,7 @@ class ModelCard:
             "created": self.created,
             "aliases": [HUB_NAMES[name]] if name in HUB_NAMES else [],
             **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self._context),
+            **({"task": self.hive.task} if self.hive.task else {}),
             "type": "model",
             "display_name": name,
             "created_at": timestamp(self.created),
@@ -95,7 +96,9 @@ class ModelCard:
             "modified_at": timestamp(self.created),
             "details": self._details(),
             "model_info": general | {f"{_FAMILY}.{name}": size for name, size in sizes.items()},
-            "capabilities": ["completion", *(name for name, able in abilities.items() if able)],
+            "capabilities": [self.hive.task]
+            if self.hive.task
+            else ["completion", *(name for name, able in abilities.items() if able)],
         }
 
     def _details(self) -> dict[str, Any]:
@@ -123,6 +126,7 @@ def with_known(served: Sequence[ModelCard], known: Sequence[KnownModel], created
         gap = (LayerRange(0, max(each.num_layers, 1)),)
         unserved = ModelCard(Hive(each.name, each.digest, each.num_layers, (), (), (), gap, idle=True), created)
         card = cards.get(each.digest, unserved)
-        hive, quantisation = replace(card.hive, model=each.name), card.quantisation or each.quantisation
+        hive = replace(card.hive, model=each.name, task=card.hive.task or each.task)
+        quantisation = card.quantisation or each.quantisation
         found[each.name, each.digest] = replace(card, hive=hive, quantisation=quantisation, known=each)
     return list(found.values())

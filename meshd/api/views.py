@@ -98,6 +98,7 @@ class Hive:
     missing: tuple[LayerRange, ...]
     idle: bool = False  # unloaded on purpose; a request loads it
     on_demand: bool = False  # some node may load it for a request
+    task: str = ""  # see `Offer.task`
 
     @property
     def whole(self) -> bool:
@@ -135,7 +136,8 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
     gaps = tuple(missing(whole, num_layers))
     movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
     idle = bool(gaps) and any(each.idle for each in movable)
-    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable))
+    task = max((member.advert.offer.task for member in serving), default="")
+    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task)
 
 
 def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
@@ -337,6 +339,7 @@ def _offer_json(offer: Offer, state: str) -> dict[str, Any]:
         "state": "idle" if state == "observer" and offer.residence and offer.residence.idle else state,
         "loading": _loading_json(offer),
         "num_layers": offer.num_layers,
+        **({"task": offer.task} if offer.task else {}),
     }
 
 

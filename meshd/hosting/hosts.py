@@ -75,17 +75,17 @@ class ModelHosts:
         roster.changed.subscribe(self._on_directory)
 
     def __iter__(self) -> Iterator[ModelHost]:
-        """The hosts in the order of their naming, those with a model first."""
-        return iter(sorted(self._all, key=lambda host: not host.digest))
+        """The hosts in the order of their naming, those with a model first, and of them those that can chat."""
+        return iter(sorted(self._all, key=lambda host: (not host.digest, host.served.embedder is not None)))
 
     @property
     def first(self) -> ModelHost:
-        return next((host for host in self._all if host.digest), self._all[0])
+        return next(iter(self))
 
     def offers(self) -> tuple[Offer, ...]:
         return tuple(
             replace(offer, private=self.origin(host) is not Origin.OWN)
-            for host in self._all
+            for host in self
             for offer in host.offers(alone=len(self._all) == 1)
         )
 

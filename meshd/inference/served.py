@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from meshd.inference.engine import Engine
 from meshd.inference.supervisor import OBSERVER, StageState
 from meshd.inference.text.text import Text
+from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.store import LocalModel
 from meshd.signals import Signal
 from meshd.vocabulary import CAPABILITY_VERSION, Loading, ModelSpec, Offer
@@ -31,6 +32,10 @@ class ServedModel:
         return self.local.spec if self.local else None
 
     @property
+    def embedder(self) -> EmbedderSpec | None:
+        return self.local.embedder if self.local else None
+
+    @property
     def layout(self) -> str:
         """The format of this node's KV copies; "" while it makes none."""
         return self.engine.info.layout if self.engine and self.copies else ""
@@ -52,6 +57,7 @@ class ServedModel:
             num_layers=spec.num_layers,
             loading=loading,
             capability_version=CAPABILITY_VERSION,
+            task=self.local.task,
         )
         if self.engine is None:
             return (offer,)

@@ -20,6 +20,7 @@ from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untrusted, read_capped
 from meshd.models.files import Progress, unless_rotten
 from meshd.models.gguf.architectures import Survey
+from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import (
     Manifest,
     TensorRecord,
@@ -28,7 +29,7 @@ from meshd.models.manifest import (
     read_manifest,
     tokenizer_sha256,
 )
-from meshd.models.spec import open_folder, read_spec
+from meshd.models.spec import kv_values, open_folder, read_spec
 from meshd.vocabulary import LayerRange
 
 _CHUNK_BYTES: Final = 1 << 20
@@ -88,6 +89,9 @@ def make_manifest(
     }
     records.update({tensor: TensorRecord(file, "", (), "") for tensor, file in checkpoint.absent.items()})
     config, tokenizer = config_sha256(folder.config), tokenizer_sha256(path)
+    if embedder_in(path) is not None:  # it stays uncut, and a pass takes about as much memory as keys and values would
+        count = len(folder.anatomy.layers)
+        survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
     return Manifest(
         spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype)),

@@ -55,10 +55,10 @@ def place_of(repository: HubRepository, tensor: TensorInfo) -> Place:
 
 def read_headers(repository: HubRepository) -> list[TensorInfo]:
     """The tensors of the repository's checkpoint."""
-    return [tensor for remote in repository.weights() for tensor in _read_header(repository, remote)]
+    return [tensor for remote in repository.weights() for tensor in read_file_header(repository, remote)]
 
 
-def _read_header(repository: HubRepository, remote: RemoteFile) -> tuple[TensorInfo, ...]:
+def read_file_header(repository: HubRepository, remote: RemoteFile) -> tuple[TensorInfo, ...]:
     """The tensors of a safetensors file."""
     size = min(8, remote.size_bytes)
     end = size + int.from_bytes(b"".join(repository.stream(remote, 0, size)), "little")

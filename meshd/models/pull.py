@@ -37,13 +37,14 @@ from meshd.models.checkpoint import (
 from meshd.models.digest import damaged_tensors, make_manifest, verify_small_files
 from meshd.models.files import Progress, disk_errors
 from meshd.models.gguf.convert import convert_gguf
+from meshd.models.gguf.embedder import embedder_in
 from meshd.models.gguf.keep import keep_gguf, lay_out
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.quantize.mixtures import MIXTURES
-from meshd.models.quantize.writer import Quantizer, with_mixture
+from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
 from meshd.models.sources import Source, fingerprint, recognise, to_quantize
@@ -108,7 +109,7 @@ def pull(
         readable = _settle_small(folder, warn)
         if variant is not None:
             variant.apply(folder)
-        if try_out is not None and readable:
+        if try_out is not None and readable and embedder_in(folder) is None:
             try_out(folder)
 
     with store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: tell("waiting", 0, 0)):
@@ -123,6 +124,7 @@ def pull(
             lacking, held = held, None
             if repository is not None:
                 held = _completed(source, repository, store, lacking, layers=layers, tell=tell, warn=warn)
+        source = as_embedder(source, repository) if held is None else source
         if held is None and accept is not None:
             accept(
                 source.kind == "gguf" or bool(source.tag or source.mixture), _weight_bytes(source, repository, store)
@@ -341,7 +343,7 @@ def _quantize(
     """Fill ``folder`` with a GGUF that is made of a checkpoint."""
     with store.new_folder() as scratch:
         quantizer = Quantizer(repository or Path(source.place), source.mixture, scratch)
-        files = lay_out(quantizer.model, folder)
+        files = quantizer.lay_out(folder)
     partial = _partial(source, store)
     store.require_room(quantizer.lacking_bytes(partial))
     begin()

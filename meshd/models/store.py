@@ -36,6 +36,7 @@ from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
+from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, as_dtype, read_manifest
 from meshd.models.names import find_model, nearest_model, without_host
@@ -79,7 +80,13 @@ class StoredModel:
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
             return None
-        return facts_of(parse_json_untrusted(read_capped(self.path / "config.json", JSON_CAP_BYTES), "config.json"))
+        config = parse_json_untrusted(read_capped(self.path / "config.json", JSON_CAP_BYTES), "config.json")
+        return facts_of(config, self.manifest.survey)
+
+    @property
+    def embedder(self) -> EmbedderSpec | None:
+        """None for a model that generates. Raises ModelRefused."""
+        return embedder_in(self.path) if self.spec.dtype in GGUF else None
 
     def open(self) -> ModelFolder:
         """Its config and tensor headers. Raises ModelRefused, StateError."""
@@ -96,11 +103,19 @@ class LocalModel:
     rehearsal: HashModel | None = None
     quantisation: str | None = None
     stride: int = 1  # ranges begin at multiples of this
+    embedder: EmbedderSpec | None = None
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
         """A model of the store."""
-        return cls(model.spec, model.path, quantisation=model.quantisation, stride=model.stride)
+        return cls(
+            model.spec, model.path, quantisation=model.quantisation, stride=model.stride, embedder=model.embedder
+        )
+
+    @property
+    def task(self) -> str:
+        """See `Offer.task`."""
+        return self.embedder.task if self.embedder else ""
 
     def within(self, context: int | None) -> LocalModel:
         """The same model, with local sessions limited to ``context`` tokens."""

@@ -43,6 +43,7 @@ class KnownModel(Struct, frozen=True):
     size_bytes: Size
     context: Size
     quantisation: _Word | None = None
+    task: _Word = ""  # see `Offer.task`
     sees: bool = False  # it has a projector for pictures
 
     def __post_init__(self) -> None:

@@ -18,6 +18,7 @@ from typing import Any, Final
 import trio
 
 from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
+from meshd.inference.pooling import TokenInput
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import Overtaxed, TextChild
 from meshd.inference.text.grammar import AnswerGrammar
@@ -117,6 +118,16 @@ class TextEngine:
         turns = [dict(message) for message in messages]
         request = wire.Chat(turns, dict(variables or {}), continue_final, limit, dict(verbatim or {}))
         return await self._ids(request, "messages")
+
+    async def inputs(
+        self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
+    ) -> Sequence[TokenInput]:
+        """`InputText.inputs`."""
+        data = _packed(wire.EncodeInputs(list(texts), query, limit, truncate, param, first))
+        try:
+            return (await self._prompts.call(data, wire.EncodedInputs, TEMPLATE_S + len(data) / _BYTES_PER_S)).inputs
+        except Overtaxed as cost:
+            raise CallerError(f"the model's tokenizer did not finish: {param} took {cost}", param=param) from None
 
     async def piece(self, token: int) -> bytes:
         return self._table.piece(token)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from meshd.inference.pictures import PictureLayout
+from meshd.inference.pooling import TokenInput
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
@@ -51,6 +52,23 @@ class Chat(_Tagged):
     continue_final: bool
     limit: int | None
     verbatim: Mapping[str, Sequence[int]] = {}
+
+
+class EncodeInputs(_Tagged):
+    """`InputText.inputs`. The answer is `EncodedInputs`."""
+
+    texts: list[str]
+    query: str | None
+    limit: int
+    truncate: bool
+    param: str
+    first: int
+
+
+class EncodedInputs(_Tagged):
+    """The inputs of an embedder."""
+
+    inputs: list[TokenInput]
 
 
 class ReadVocabulary(_Tagged):
@@ -135,8 +153,12 @@ class VocabularyFacts(_Tagged):
     fault: str
 
 
-TextRequest = Encode | Infill | Chat | ReadVocabulary | CompileGrammar | Inspect | DecodePicture | ProjectPicture
-TextAnswer = Began | Encoded | RawBytes | TokenizerFacts | VocabularyFacts | TextError | Pixels | Projected
+TextRequest = (
+    Encode | Infill | Chat | EncodeInputs | ReadVocabulary | CompileGrammar | Inspect | DecodePicture | ProjectPicture
+)
+TextAnswer = (
+    Began | Encoded | EncodedInputs | RawBytes | TokenizerFacts | VocabularyFacts | TextError | Pixels | Projected
+)
 
 
 def pack(message: TextRequest | TextAnswer) -> bytes:

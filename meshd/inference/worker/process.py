@@ -21,12 +21,13 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
+from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Stage
 from meshd.inference.worker.threads import ThreadGovernor
 
 Progress = Callable[[float], None]
-Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage, messages.Loaded]]
+Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messages.Loaded]]
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
@@ -47,8 +48,8 @@ def serve(arguments: list[str], load: Load) -> int:
             governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
             first = structs.replace(config, threads=governor.threads) if governor else config
             stage, loaded = load(first, _Progress(link, call.number))
-            loaded = structs.replace(loaded, kv_tokens=most_tokens(stage.state(config.layers), config.kv_budget_bytes))
-            loop = _loop(stage, loaded, link, config, vitals)
+            loop, kv_tokens = _loop(stage, loaded, link, config, vitals)
+            loaded = structs.replace(loaded, kv_tokens=kv_tokens)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
@@ -84,11 +85,14 @@ def _wait_for_end(link: WorkerLink) -> None:
 
 
 def _loop(
-    stage: Stage, loaded: messages.Loaded, link: WorkerLink, config: messages.WorkerConfig, vitals: Vitals
-) -> Loop:
+    stage: Stage | Embedder, loaded: messages.Loaded, link: WorkerLink, config: messages.WorkerConfig, vitals: Vitals
+) -> tuple[Loop | PoolingLoop, int]:
+    """The loop for what was loaded, and the tokens that its budget holds."""
+    if isinstance(stage, Embedder):
+        return PoolingLoop(stage, link, vitals), stage.hold(config.kv_budget_bytes)
     from meshd.inference.worker import rows, sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
 
-    return Loop(
+    loop = Loop(
         stage,
         link,
         config,
@@ -98,6 +102,7 @@ def _loop(
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
     )
+    return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 
 class _Progress:

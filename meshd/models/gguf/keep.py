@@ -19,12 +19,15 @@ from math import prod
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorPlan, write_index, write_safetensors
 from meshd.models.files import Progress
 from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, architecture_of, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
+from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
 from meshd.models.spec import dissect
@@ -59,14 +62,21 @@ def keep_gguf(
     return hashes
 
 
-def lay_out(model: Gguf, target: Path) -> dict[str, list[GgufTensor]]:
-    """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order."""
-    architecture_of(model.metadata)
+def lay_out(
+    model: Gguf, target: Path, embedder: EmbedderSpec | None = None, tokenizer: Json | None = None
+) -> dict[str, list[GgufTensor]]:
+    """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order.
+    ``embedder`` and ``tokenizer`` are those of a checkpoint, in place of what the metadata says."""
+    if not is_embedder(model.metadata):
+        architecture_of(model.metadata)
     layers = _stored_layers(model)
     placed = dict(stored_tensors(model))
     config = _config(model, layers, placed)
+    if is_embedder(model.metadata):
+        embedder = embedder or read_embedder(model.metadata, {tensor.name: tensor.shape for tensor in model.tensors})
+        config |= {EMBEDDER_SECTION: msgspec.to_builtins(embedder), "max_position_embeddings": embedder.context}
     files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
-    write_small_files(target, config, kept_tokenizer(model), model.metadata)
+    write_small_files(target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata)
     write_index(target, {name: file for file, names in files.items() for name in names})
     return {
         file: sorted((placed[name] for name in names), key=lambda tensor: (tensor.file, tensor.start))
@@ -92,9 +102,10 @@ def stored_tensors(model: Gguf) -> Iterator[tuple[str, GgufTensor]]:
 
 
 def needs_survey(model: Gguf) -> bool:
-    """True unless the table of architectures covers this model, with all its tensors."""
+    """True unless the table of architectures covers this model, with all its tensors, or it is an embedder."""
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
-    return listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
+    unlisted = listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
+    return unlisted and not is_embedder(model.metadata)
 
 
 def _stored_layers(model: Gguf) -> int:
@@ -112,7 +123,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
     name = metadata["general.architecture"]
     if table is None or len(table.shape) != 2:
         raise ModelRefused(f"GGUF architecture {name!r} cannot be run: 'token_embd.weight' is missing or no matrix")
-    if "output_norm.weight" not in placed and not needs_survey(model):
+    if "output_norm.weight" not in placed and not (needs_survey(model) or is_embedder(metadata)):
         raise ModelRefused("GGUF tensor 'output_norm.weight' is missing")
     sizes: dict[str, int] = {}
     for stored, tensor in placed.items():

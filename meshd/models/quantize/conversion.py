@@ -19,7 +19,9 @@ import numpy as np
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo
 from meshd.models.gguf.convert import LAYER_NAMES, OUTER_NAMES, ROPE_FACTORS, SAMPLING_NAMES
+from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.gguf.reader import Gguf, GgufTensor
+from meshd.models.gguf.tokenizer import Json
 from meshd.models.quantize.mixtures import Build, tensor_type
 from meshd.models.quantize.vocabulary import Keys, vocabulary_keys
 from meshd.models.spec import refuse_unsafe
@@ -55,21 +57,25 @@ class SourcePart:
     """A tensor of the checkpoint, which becomes the bytes of ``tensor`` from ``offset`` on. Only experts share a tensor.
 
     ``head_rows`` is the size of a head whose rows are interleaved, else 0: llama.cpp rotates neighbours where transformers
-    rotates halves.
+    rotates halves. ``added`` goes on every value.
     """
 
     source: TensorInfo
     tensor: GgufTensor
     offset: int
     head_rows: int
+    added: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them."""
+    """``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them. An ``embedder``
+    keeps its checkpoint's ``tokenizer``."""
 
     model: Gguf
     parts: tuple[SourcePart, ...]
+    embedder: EmbedderSpec | None = None
+    tokenizer: Json | None = None
 
 
 def plan_conversion(
@@ -78,7 +84,17 @@ def plan_conversion(
     """The conversion of a checkpoint whose small files are in ``folder``. Its headers are read once those are accepted.
     ``scratch`` gets the one tensor that is computed from the config."""
     config = _Config(read_json(folder / "config.json"))
-    keys = _general_keys(folder, config, mixture) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
+    keys = _sampling_keys(folder) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
+    return plan_weights(config.given, read_headers, mixture, scratch, keys)
+
+
+def plan_weights(
+    given: Mapping[str, Any], read_headers: Callable[[], Iterable[TensorInfo]], mixture: str, scratch: Path, more: Keys
+) -> Conversion:
+    """The part of `plan_conversion` that follows from the config and the headers. ``more`` are the other keys."""
+    config = _Config(given)
+    keys = general_keys(config.architecture, mixture) | more
+    keys |= {f"{config.architecture}.{key}": value for key, value in _model_keys(config).items()}
     sources = {each.name: each for tensor in read_headers() for each in _as_usual(tensor)}
     tied = "lm_head.weight" not in sources and bool(config.given.get("tie_word_embeddings", True))
     build = Build(config.architecture, config.layers, config.heads // config.kv_heads, config.experts, tied)
@@ -93,15 +109,22 @@ def plan_conversion(
         made.append(GgufTensor(name, kind, whole, scratch, start, start + size * len(names)))
         rotated = config.architecture == "llama" and name.split(".")[-2] in ("attn_q", "attn_k")
         for number, source in enumerate(names):
-            parts.append(SourcePart(_take(sources, source, shape), made[-1], number * size, config.head * rotated))
+            parts.append(
+                SourcePart(take_tensor(sources, source, shape), made[-1], number * size, config.head * rotated)
+            )
     if left := [name for name in sources if not name.endswith("rotary_emb.inv_freq")]:
         raise ModelRefused(f"tensor {left[0]!r} has no place in llama.cpp's architecture {config.architecture!r}")
     if config.rope_type == "llama3":
         file = scratch / ROPE_FACTORS
         size = file.write_bytes(np.array(_rope_factors(config), "<f4").tobytes())
         made.append(GgufTensor(ROPE_FACTORS, "F32", (config.head // 2,), file, 0, size))
+    return Conversion(gguf_of(keys, made), tuple(parts))
+
+
+def gguf_of(keys: Keys, tensors: Iterable[GgufTensor]) -> Gguf:
+    """The headers of a GGUF that is yet to be made."""
     metadata, types = ({key: entry[at] for key, entry in keys.items()} for at in (1, 0))
-    return Conversion(Gguf(metadata, types, tuple(made), 0), tuple(parts))
+    return Gguf(metadata, types, tuple(tensors), 0)
 
 
 def size_of(weights: int, kind: str) -> int:
@@ -140,20 +163,21 @@ class _Config:
         self.rope_type = self.rope.get("rope_type") or self.rope.get("type") or "default"
         if self.rope_type not in ("default", "linear", "yarn", *(("llama3",) if self.architecture == "llama" else ())):
             raise ModelRefused(f"config.json scales positions by {self.rope_type!r}, which cannot be converted")
-        self.theta = _number(self.rope, "rope_theta", 1e6 if kind == "mixtral" else 1e4)
+        self.theta = number_in(self.rope, "rope_theta", 1e6 if kind == "mixtral" else 1e4)
 
     def count(self, key: str, default: int | None = None) -> int:
-        return _count(self.given, key, default)
+        return count_in(self.given, key, default)
 
 
-def _count(given: Mapping[str, Any], key: str, default: int | None = None) -> int:
+def count_in(given: Mapping[str, Any], key: str, default: int | None = None) -> int:
+    """A positive whole number of a config."""
     value = default if given.get(key) is None else given[key]
     if type(value) is not int or not 0 < value <= _MOST:
         raise ModelRefused(f"config.json: {key} is {value!r}, and must be a count")
     return value
 
 
-def _number(given: Mapping[str, Any], key: str, default: float | None = None) -> float:
+def number_in(given: Mapping[str, Any], key: str, default: float | None = None) -> float:
     """A positive number, as the float32 that a GGUF would hold."""
     value = default if given.get(key) is None else given[key]
     if not isinstance(value, int | float) or not 1e-30 < value < 1e30:
@@ -204,7 +228,8 @@ def _as_usual(tensor: TensorInfo) -> Iterator[TensorInfo]:
         yield replace(tensor, name=name, shape=(rows // len(roles), columns), start=start, end=start + size)
 
 
-def _take(sources: dict[str, TensorInfo], name: str, shape: Shape) -> TensorInfo:
+def take_tensor(sources: dict[str, TensorInfo], name: str, shape: Shape) -> TensorInfo:
+    """Remove a tensor of floats from ``sources``. It must have that shape."""
     tensor = sources.pop(name, None)
     if tensor is None:
         raise ModelRefused(f"tensor {name!r} is in no file of the checkpoint")
@@ -217,8 +242,11 @@ def _take(sources: dict[str, TensorInfo], name: str, shape: Shape) -> TensorInfo
 
 def _rope_factors(config: _Config) -> list[float]:
     """Llama 3 slows its long waves by ``factor``, keeps the short ones, and blends those in between."""
-    factor, context = _number(config.rope, "factor", 8), _number(config.rope, "original_max_position_embeddings", 8192)
-    low, high = _number(config.rope, "low_freq_factor", 1), _number(config.rope, "high_freq_factor", 4)
+    factor, context = (
+        number_in(config.rope, "factor", 8),
+        number_in(config.rope, "original_max_position_embeddings", 8192),
+    )
+    low, high = number_in(config.rope, "low_freq_factor", 1), number_in(config.rope, "high_freq_factor", 4)
     factors = []
     for pair in range(0, config.head, 2):
         turns = context / (2 * math.pi * config.theta ** (pair / config.head))
@@ -230,18 +258,21 @@ def _rope_factors(config: _Config) -> list[float]:
 # --- metadata ---------------------------------------------------------------------------------------------------------
 
 
-def _general_keys(folder: Path, config: _Config, mixture: str) -> Keys:
-    sampling = read_json(folder / "generation_config.json")
+def general_keys(architecture: str, mixture: str) -> Keys:
+    """The keys that every GGUF has."""
     return {
-        "general.architecture": ("STRING", config.architecture),
+        "general.architecture": ("STRING", architecture),
         "general.quantization_version": ("UINT32", gguf.GGML_QUANT_VERSION),
         "general.file_type": ("UINT32", int(gguf.LlamaFileType[f"MOSTLY_{mixture}"])),
-        **{
-            f"general.sampling.{key}": ("INT32" if key == "top_k" else "FLOAT32", sampling[name])
-            for key, name in SAMPLING_NAMES.items()
-            if type(sampling.get(name)) in (int, float)
-        },
-        **{f"{config.architecture}.{key}": value for key, value in _model_keys(config).items()},
+    }
+
+
+def _sampling_keys(folder: Path) -> Keys:
+    sampling = read_json(folder / "generation_config.json")
+    return {
+        f"general.sampling.{key}": ("INT32" if key == "top_k" else "FLOAT32", sampling[name])
+        for key, name in SAMPLING_NAMES.items()
+        if type(sampling.get(name)) in (int, float)
     }
 
 
@@ -258,7 +289,7 @@ def _model_keys(config: _Config) -> Keys:
         "attention.value_length": config.head,
     }
     numbers = {
-        "attention.layer_norm_rms_epsilon": _number(config.given, "rms_norm_eps", 1e-6),
+        "attention.layer_norm_rms_epsilon": number_in(config.given, "rms_norm_eps", 1e-6),
         "rope.freq_base": config.theta,
     }
     keys: Keys = {}
@@ -270,11 +301,11 @@ def _model_keys(config: _Config) -> Keys:
         counts["expert_feed_forward_length"] = config.feed
     if config.rope_type in ("linear", "yarn"):
         keys["rope.scaling.type"] = "STRING", config.rope_type
-        numbers["rope.scaling.factor"] = _number(config.rope, "factor")
+        numbers["rope.scaling.factor"] = number_in(config.rope, "factor")
     if config.rope_type == "yarn":
-        counts["rope.scaling.original_context_length"] = _count(
+        counts["rope.scaling.original_context_length"] = count_in(
             config.rope, "original_max_position_embeddings", context
         )
-        numbers |= {f"rope.scaling.{_YARN[key]}": _number(config.rope, key) for key in _YARN if config.rope.get(key)}
+        numbers |= {f"rope.scaling.{_YARN[key]}": number_in(config.rope, key) for key in _YARN if config.rope.get(key)}
     keys |= {key: ("UINT32", value) for key, value in counts.items()}
     return keys | {key: ("FLOAT32", value) for key, value in numbers.items()}

@@ -24,13 +24,15 @@ from meshd import device, system
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
 from meshd.models.files import Progress
-from meshd.models.gguf.keep import stored_form
+from meshd.models.gguf.keep import is_shared, lay_out, stored_form
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.hub import DamagedDownload, HubRepository
 from meshd.models.hub_tensors import place_of, read_headers, read_places
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
+from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
 from meshd.models.quantize.mixtures import MIXTURES
+from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.shard import IncomingShard
 from meshd.models.sources import Source
 from meshd.models.spec import open_folder
@@ -51,12 +53,21 @@ class _Rows:
     read_bytes: int
 
 
+def as_embedder(source: Source, repository: HubRepository | None) -> Source:
+    """``source``, to become a GGUF of 16 bits if it is the checkpoint of an embedder, which only llama.cpp computes."""
+    plain = source.kind != "gguf" and not (source.tag or source.mixture)
+    if plain and is_embedder_checkpoint(repository or Path(source.place)):
+        return replace(source, quantised=True, mixture="F16")
+    return source
+
+
 def with_mixture(source: Source, repository: HubRepository) -> Source:
-    """``source``, to be quantised here if its tag names a mixture and its repository has a checkpoint and no GGUF."""
+    """``source``, to be quantised here if its tag names a mixture and its repository has a checkpoint and no GGUF, or if it is an
+    embedder's checkpoint."""
     mixture = source.tag.upper()
     if source.quantised and mixture in MIXTURES and not repository.gguf_models() and repository.describe("config.json"):
         return replace(source, name=f"{source.name.partition(':')[0]}:{mixture}", tag="", mixture=mixture)
-    return source
+    return as_embedder(source, repository)
 
 
 class Quantizer:
@@ -64,19 +75,38 @@ class Quantizer:
 
     def __init__(self, origin: Path | HubRepository, mixture: str, scratch: Path) -> None:
         self._origin = origin
-        if isinstance(origin, Path):
+        if is_embedder_checkpoint(origin):
+            conversion = plan_embedder(CheckpointFiles(origin), mixture, scratch)
+        elif isinstance(origin, Path):
             checkpoint = open_folder(origin).checkpoint
             tensors = checkpoint.need(checkpoint.names)
             conversion = plan_conversion(origin, lambda: tensors, mixture, scratch)
-            files = [(origin / file).stat() for file in sorted({tensor.file for tensor in tensors})]
-            version = repr([(its.st_size, its.st_mtime_ns) for its in files])
         else:
             for path in origin.fetch_small():
                 shutil.copyfile(path, scratch / path.name)
             conversion = plan_conversion(scratch, lambda: read_headers(origin), mixture, scratch)
-            version = repr([remote.etag for remote in origin.weights()])
-        self.model, self._parts = conversion.model, conversion.parts
+        names = sorted({part.source.file for part in conversion.parts})
+        if isinstance(origin, Path):
+            version = repr([(its.st_size, its.st_mtime_ns) for its in ((origin / name).stat() for name in names)])
+        else:
+            version = repr([origin.require(name).etag for name in names])
+        self._conversion, self._parts = conversion, [part for part in conversion.parts if not is_shared(part.tensor)]
+        self.model = replace(conversion.model, tensors=tuple(self._with_shared(scratch)))
         self._key = hashlib.sha256(f"{version} {mixture}".encode()).hexdigest()[:16]
+
+    def _with_shared(self, scratch: Path) -> Iterator[GgufTensor]:
+        """The GGUF's tensors. The small ones that go into the stored config are made at once, as files in ``scratch``."""
+        shared = {part.tensor.name: part for part in self._conversion.parts if is_shared(part.tensor)}
+        for tensor in self._conversion.model.tensors:
+            if (part := shared.get(tensor.name)) is None:
+                yield tensor
+            else:
+                size = (scratch / tensor.name).write_bytes(b"".join(rows.data for rows in self._quantised([part])))
+                yield replace(tensor, file=scratch / tensor.name, start=0, end=size)
+
+    def lay_out(self, folder: Path) -> dict[str, list[GgufTensor]]:
+        """`keep.lay_out` for the result, while ``scratch`` is still there."""
+        return lay_out(self.model, folder, self._conversion.embedder, self._conversion.tokenizer)
 
     @property
     def size_bytes(self) -> int:
@@ -215,6 +245,8 @@ def _quantise(part: SourcePart, before: int, data: bytearray) -> _Rows:
         values = np.frombuffer(data, f"<f{DTYPE_BYTES[source.dtype]}").astype(np.float32)
     if not np.isfinite(values).all():
         raise ModelRefused(f"{source.file}: tensor {source.name!r} has values that are not finite")
+    if part.added:
+        values = values + np.float32(part.added)
     columns = prod(source.shape[1:])
     if part.head_rows:
         values = values.reshape(-1, 2, part.head_rows // 2, columns).swapaxes(1, 2)

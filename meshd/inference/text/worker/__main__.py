@@ -7,10 +7,13 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from meshd.errors import CallerError
 from meshd.inference.text import messages
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.worker.inputs import EmbedderText
 from meshd.inference.text.worker.serve import serve
 from meshd.inference.text.worker.tokenizer import IdsOnly, TextModel, open_text
+from meshd.models.gguf.embedder import embedder_in
 
 _MEMORY_BYTES: Final = 768 << 20  # a template can build a string of any size in one step
 
@@ -19,10 +22,15 @@ def main(descriptor: str, folder: str, *options: str) -> int:
     """Serve until the daemon closes the socket."""
     return serve(
         descriptor,
-        lambda: functools.partial(_answer, open_text(Path(folder))),
+        lambda: functools.partial(_answer, _open(Path(folder))),
         memory_bytes=_MEMORY_BYTES,
         temporary=messages.TEMPORARY in options,
     )
+
+
+def _open(folder: Path) -> TextModel | IdsOnly:
+    spec = embedder_in(folder)
+    return open_text(folder) if spec is None else open_text(folder, functools.partial(EmbedderText, spec=spec))
 
 
 def _answer(model: TextModel | IdsOnly, request: messages.TextRequest) -> messages.TextAnswer:
@@ -34,6 +42,10 @@ def _answer(model: TextModel | IdsOnly, request: messages.TextRequest) -> messag
         case messages.Chat(turns, variables, continue_final, limit, verbatim):
             ids = model.chat(turns, variables, continue_final=continue_final, limit=limit, verbatim=verbatim)
             return messages.Encoded(ids)
+        case messages.EncodeInputs():
+            if model.fault or not isinstance(model, EmbedderText):
+                raise CallerError(model.fault, param=request.param)
+            return messages.EncodedInputs(model.inputs(request))
         case messages.ReadVocabulary():
             facts = messages.TokenizerFacts(model.eos_ids, TemplateFacts(), model.sampling)
             return messages.VocabularyFacts(model.packed_tokens(), facts, model.fault)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
@@ -208,7 +208,7 @@ class IdsOnly:
         return TemplateFacts(fault=self.fault)
 
 
-def open_text(folder: Path) -> TextModel | IdsOnly:
+def open_text(folder: Path, read: Callable[[Path], TextModel] = TextModel) -> TextModel | IdsOnly:
     """Open the folder's tokenizer. Raises ModelRefused for a tokenizer that was damaged since the model was stored, or that other
     nodes can read and this one cannot."""
     if not ENGINES["llama"].installed and library_vocabulary(folder) is not None:
@@ -216,7 +216,7 @@ def open_text(folder: Path) -> TextModel | IdsOnly:
             "this node is no entry: only llama.cpp reads this model's vocabulary; run `meshd install gguf`"
         )
     try:
-        return TextModel(folder)
+        return read(folder)
     except ModelRefused as error:
         if (folder / "tokenizer.json").is_file() and not _is_as_stored(folder):
             raise

@@ -1,0 +1,69 @@
+"""The contract of an engine that holds an embedder (`models/gguf/embedder.py`). Pure.
+
+Such an engine keeps no state, and computes every input by itself. So a result does not depend on the batch around it, and a call
+may be repeated on any replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final, Protocol, runtime_checkable
+
+from msgspec import Meta, Struct
+
+from meshd.links.codec import MAX_POSITION, Packed, Position
+
+MAX_BATCH_INPUTS: Final = 64
+VALUE_BYTES: Final = 4
+
+
+class TokenInput(Struct, frozen=True, array_like=True):
+    """A text or a pair as int32 little-endian ``ids``. A pair's second text begins at position ``second``; else that is 0."""
+
+    ids: Annotated[bytes, Meta(min_length=4, max_length=4 * MAX_POSITION)]
+    second: Position = 0
+
+    def __post_init__(self) -> None:
+        if len(self.ids) % 4:
+            raise ValueError("ids: not a whole number of int32")
+
+    @property
+    def tokens(self) -> int:
+        return len(self.ids) // 4
+
+
+class PoolInputs(Packed, frozen=True):
+    """Asks for the result of each input. Tenants take turns. ``probing``: instead, the pooled row before the model's head, cut
+    or filled up to the width of its layers."""
+
+    KIND = "embed.pool"
+
+    inputs: Annotated[tuple[TokenInput, ...], Meta(min_length=1, max_length=MAX_BATCH_INPUTS)]
+    tenant: Annotated[str, Meta(max_length=256)] = ""
+    probing: bool = False
+
+
+@runtime_checkable
+class Pooling(Protocol):
+    """What an `Engine` offers whose `EngineInfo.pools` is set. It offers nothing else."""
+
+    async def pool(self, ask: PoolInputs) -> bytes:
+        """The results as float32 little-endian, one after the other. Raises BadTensor, ContextLengthExceeded, Busy."""
+        ...
+
+
+@runtime_checkable
+class InputText(Protocol):
+    """What the `Text` of an embedder offers too."""
+
+    async def inputs(
+        self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
+    ) -> Sequence[TokenInput]:
+        """The ids of each text, or of its pair with ``query``. An input above ``limit`` is cut, or else raises
+        ContextLengthExceeded. Errors call the texts ``param[first]`` and so on."""
+        ...
+
+
+def probe_inputs(ids: bytes, count: int) -> tuple[TokenInput, ...]:
+    """A golden prompt's ``count`` longest beginnings. Their pooled rows stand for the last rows of a model that generates."""
+    return tuple(TokenInput(ids[: len(ids) - 4 * left]) for left in reversed(range(count)))

@@ -1,0 +1,110 @@
+"""An embedder's tokenizer: texts and pairs to the ids that its model reads.
+
+The ids are those of the model's own tokenizer, so a text that spells ``[SEP]`` gets that token, as it does in
+sentence-transformers. Only inside a reranker's template does text never become a control token. A long text is read no further
+than its ids are needed. Errors: ContextLengthExceeded, CallerError.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import CallerError, ContextLengthExceeded
+from meshd.inference.pooling import TokenInput
+from meshd.inference.text.messages import EncodeInputs
+from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.worker.tokenizer import TextModel
+from meshd.models.gguf.embedder import EmbedderSpec
+
+_SLOT: Final = re.compile(r"\{query\}|\{document\}")
+
+
+class EmbedderText(TextModel):
+    """The tokenizer of the embedder in ``folder``."""
+
+    def __init__(self, folder: Path, spec: EmbedderSpec) -> None:
+        super().__init__(folder)
+        self._spec = spec
+        self._frame: Sequence[Sequence[int]] = spec.before, spec.between, spec.after
+        if spec.template:
+            if _SLOT.findall(spec.template) != ["{query}", "{document}"]:
+                self.fault = "this reranker's template must have {query} and then {document}, each once"
+            self._frame = [self._plain(part) for part in _SLOT.split(spec.template)]
+
+    def find_turn_end(self) -> frozenset[int]:
+        return self.eos_ids
+
+    def find_facts(self) -> TemplateFacts:
+        return TemplateFacts(fault="this model does not chat: it embeds or reranks texts")
+
+    def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
+        """`Text.encode`: the ids that are embedded."""
+        del special
+        return [*self._spec.before, *self._ids(self._prepared(text, self._spec.prompt), limit), *self._spec.after]
+
+    def inputs(self, ask: EncodeInputs) -> list[TokenInput]:
+        """`InputText.inputs`."""
+        numbered = [(f"{ask.param}[{at}]", text) for at, text in enumerate(ask.texts, ask.first)]
+        if ask.query is None:
+            return [self._single(text, param, ask) for param, text in numbered]
+        query = self._beginning(self._prepared(ask.query, self._spec.prompt), ask.limit, "query")
+        return [self._pair(query, text, param, ask) for param, text in numbered]
+
+    def _single(self, text: str, param: str, ask: EncodeInputs) -> TokenInput:
+        before, after = self._spec.before, self._spec.after
+        room = ask.limit - len(before) - len(after)
+        ids = self._beginning(self._prepared(text, self._spec.prompt), room, param)
+        if room < 1 or (len(ids) > room and not ask.truncate):
+            raise _too_long(param, ask.limit)
+        return _packed([*before, *ids[:room], *after], 0, param)
+
+    def _pair(self, query: list[int], text: str, param: str, ask: EncodeInputs) -> TokenInput:
+        before, between, after = self._frame
+        room = ask.limit - sum(map(len, self._frame))
+        document = self._beginning(self._prepared(text), ask.limit, param)
+        if room < 2 or (len(query) + len(document) > room and not ask.truncate):
+            raise _too_long(f"the query with {param}", ask.limit, param)
+        if self._spec.template and len(query) + len(document) <= room:  # a token may span the edge of a text
+            texts = iter((self._prepared(ask.query or ""), self._prepared(text)))
+            whole = self._ids(_SLOT.sub(lambda _slot: next(texts), self._spec.template))
+            if len(whole) <= ask.limit:
+                return _packed(whole, 0, param)
+        kept_query, kept_document = longest_first(len(query), len(document), room)
+        first = [*before, *query[:kept_query], *between]
+        return _packed([*first, *document[:kept_document], *after], len(first), param)
+
+    def _prepared(self, text: str, prompt: str = "") -> str:
+        text = (prompt + text).lower() if self._spec.lowercase else prompt + text
+        return self._masked(text) if self._spec.template else text
+
+    def _beginning(self, text: str, wanted: int, param: str) -> list[int]:
+        """More than ``wanted`` ids of ``text``, or all of them."""
+        _, end = next(self._pieces(text, param), (0, 0))
+        ids = self._ids(text[:end], param=param)
+        return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)
+
+
+def longest_first(first: int, second: int, room: int) -> tuple[int, int]:
+    """How many tokens of two texts stay, where the longer one is cut first, as transformers does it."""
+    if first + second <= room:
+        return first, second
+    shorter = min(first, second, room // 2)
+    return (shorter, room - shorter) if first <= second else (room - shorter, shorter)
+
+
+def _packed(ids: Sequence[int], second: int, param: str) -> TokenInput:
+    if not ids:
+        raise CallerError(f"{param} is empty, and this model needs at least one token", param=param)
+    return TokenInput(struct.pack(f"<{len(ids)}i", *ids), second)
+
+
+def _too_long(what: str, limit: int, param: str = "") -> ContextLengthExceeded:
+    return ContextLengthExceeded(
+        f"the input length exceeds the context length: {what} has more than {limit} tokens."
+        ' Send shorter texts, or "truncate": true to have them cut',
+        param=param or what,
+    )

@@ -1,0 +1,118 @@
+"""The main loop of a worker that holds an embedder: one input a turn.
+
+Tenants take turns, and so do the calls of one tenant. So a question waits for a few texts of somebody's library, not for all of
+it. Invariants: every call gets exactly one answer, and a withdrawn one is dropped before the next input.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, Protocol, runtime_checkable
+
+from meshd import system
+from meshd.errors import CallerError, EngineFailed, MeshdError
+from meshd.inference.pooling import PoolInputs, TokenInput
+from meshd.inference.worker import messages
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink
+
+_IDLE_TURN_S: Final = 0.25  # an idle loop turns this often, so that its tick moves
+_REST_TURNS: Final = 40
+
+
+@runtime_checkable
+class Embedder(Protocol):
+    """A loaded embedder, as its loop needs it."""
+
+    def pool(self, given: TokenInput, *, probing: bool) -> bytes:
+        """See `PoolInputs`. Raises BadTensor, ContextLengthExceeded."""
+        ...
+
+    def hold(self, kv_bytes: int) -> int:
+        """Take a new budget, and return the longest input that it holds."""
+        ...
+
+    def use_threads(self, threads: int) -> None: ...
+
+    def rest(self) -> None:
+        """Give back the memory that a long input took."""
+        ...
+
+
+@dataclass(slots=True)
+class _Call:
+    number: int
+    ask: PoolInputs
+    results: list[bytes] = field(default_factory=list)
+
+
+class PoolingLoop:
+    """Answers the daemon's calls to ``embedder``."""
+
+    def __init__(self, embedder: Embedder, link: WorkerLink, vitals: Vitals) -> None:
+        self._embedder, self._link, self._vitals = embedder, link, vitals
+        self._lines: dict[str, deque[_Call]] = {}  # by tenant; the first has its turn
+        self._idle_turns = 0
+
+    def turn(self) -> None:
+        """Take what arrived, and compute one input. Raises EOFError when the daemon is gone."""
+        for arrival in self._link.take(0.0 if self._lines else _IDLE_TURN_S):
+            if isinstance(arrival, Withdrawn):
+                self._withdraw(arrival.number)
+            else:
+                self._accept(arrival)
+        self._idle_turns = 0 if self._lines else self._idle_turns + 1
+        self._vitals.begin()
+        if self._lines:
+            self._compute_next()
+        elif self._idle_turns == _REST_TURNS:
+            self._embedder.rest()
+            system.trim_heap()
+        self._vitals.finish()
+        self._vitals.tick += 1
+        self._vitals.queue = sum(map(len, self._lines.values()))
+
+    def _accept(self, call: WorkerCall) -> None:
+        try:
+            if call.message.kind == PoolInputs.KIND:
+                ask = PoolInputs.read_untrusted(call.message)
+                self._lines.setdefault(ask.tenant, deque()).append(_Call(call.number, ask))
+            elif call.message.kind == messages.ResizeKv.KIND:
+                tokens = self._embedder.hold(messages.ResizeKv.read_untrusted(call.message).kv_bytes)
+                self._link.reply(call.number, messages.Positions(tokens).message())
+            else:
+                raise CallerError("this model only embeds or reranks whole texts: it has no sessions and no stages")
+        except MeshdError as error:
+            self._link.fail(call.number, error)
+
+    def _withdraw(self, number: int) -> None:
+        left = ((tenant, deque(c for c in line if c.number != number)) for tenant, line in self._lines.items())
+        self._lines = {tenant: line for tenant, line in left if line}
+
+    def _compute_next(self) -> None:
+        tenant = next(iter(self._lines))
+        line = self._lines.pop(tenant)
+        call = line.popleft()
+        given = call.ask.inputs[len(call.results)]
+        try:
+            call.results.append(self._embedder.pool(given, probing=call.ask.probing))
+        except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
+            self._fail(call.number, error)
+        else:
+            self._vitals.rows += given.tokens
+            if len(call.results) < len(call.ask.inputs):
+                line.append(call)
+            else:
+                self._vitals.runs += 1
+                self._link.reply(call.number, messages.Rows(b"".join(call.results)).message())
+        if line:
+            self._lines[tenant] = line
+
+    def _fail(self, number: int, error: Exception) -> None:
+        self._vitals.failed += 1
+        if not isinstance(error, MeshdError):
+            traceback.print_exception(error, file=sys.stderr)
+            error = EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
+        self._link.fail(number, error)

@@ -1,0 +1,143 @@
+"""Embedders: models that turn a text into a vector, or a query and a document into a score.
+
+An embedder is stored as a GGUF and is never cut. Its `EmbedderSpec` is a section of ``config.json``, so it is part of the digest,
+and every node makes the same vector of a text. Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from meshd.errors import ModelRefused
+from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
+from meshd.models.gguf.architectures import SECTION
+from meshd.models.gguf.tokenizer import PRE_TOKENIZERS
+
+EMBEDDER_SECTION: Final = "embedder"
+
+EmbedderTask = Literal["embedding", "rerank"]
+PoolingMode = Literal["mean", "cls", "last"]
+HeadStep = Literal["linear", "tanh", "gelu", "silu", "relu", "norm", "softmax"]
+"""``norm`` is a layer norm. The others are a linear layer, followed by the activation of that name."""
+
+POOLING_TYPES: Final[Mapping[PoolingMode, int]] = {"mean": 1, "cls": 2, "last": 3}
+"""llama.cpp's numbers."""
+_RANK: Final = 4
+
+ENCODERS: Final = frozenset(
+    {"bert", "nomic-bert", "nomic-bert-moe", "jina-bert-v2", "jina-bert-v3", "modern-bert", "neo-bert", "eurobert"}
+    | {"gemma-embedding", "gemma-embedding2"}
+)
+"""llama.cpp's architectures that read a text in both directions, and cannot continue it."""
+
+_Ids = tuple[Annotated[int, Meta(ge=0)], ...]
+
+
+class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
+    """What lies around the layers.
+
+    A text becomes ``before``, its own ids, ``after``. A pair has ``between`` between its texts, unless a ``template`` with
+    ``{query}`` and ``{document}`` frames them. The last layer's rows are pooled into one, which goes through the ``head``.
+    """
+
+    task: EmbedderTask
+    pooling: PoolingMode
+    dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # of the result; 1 for a score
+    context: Annotated[int, Meta(ge=8)]  # the most tokens of an input, with those around it
+    head: tuple[tuple[str, HeadStep], ...] = ()  # each step with the name of its tensors, without ``.weight``
+    normalize: bool = False  # vectors have the length 1
+    sigmoid: bool = False  # scores are probabilities
+    before: _Ids = ()
+    between: _Ids = ()
+    after: _Ids = ()
+    typed: bool = False  # a pair's second text has the token type 1, as in BERT
+    template: str = ""
+    prompt: str = ""  # goes before every text
+    lowercase: bool = False
+
+
+def is_embedder(metadata: Mapping[str, Any]) -> bool:
+    """True for the metadata of a GGUF that is an encoder, or says how it pools."""
+    name = metadata.get("general.architecture")
+    return str(name) in ENCODERS or metadata.get(f"{name}.pooling_type") in (*POOLING_TYPES.values(), _RANK)
+
+
+def embedder_in(folder: Path) -> EmbedderSpec | None:
+    """The spec of a stored model; None for one that generates."""
+    path = folder / "config.json"
+    config = parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
+    return embedder_untrusted(config[EMBEDDER_SECTION]) if {SECTION, EMBEDDER_SECTION} <= config.keys() else None
+
+
+def embedder_untrusted(section: object) -> EmbedderSpec:
+    """Check a spec that is given as plain data."""
+    try:
+        return msgspec.convert(section, EmbedderSpec)
+    except msgspec.ValidationError as error:
+        raise ModelRefused(f"this embedding model is not described as it must be: {error}") from None
+
+
+def read_embedder(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> EmbedderSpec:
+    """What a GGUF says of itself, as ``llama-server`` reads it. ``shapes`` are those of its tensors."""
+    name = metadata["general.architecture"]
+
+    def own(key: str, default: Any = None) -> Any:
+        return metadata.get(f"{name}.{key}", default)
+
+    modes = {number: mode for mode, number in POOLING_TYPES.items()}
+    common = {"context": own("context_length"), **_special_ids(metadata)}
+    if own("decision.block_count"):
+        raise ModelRefused(f"this GGUF of architecture {name!r} answers fixed questions, and gives no embeddings")
+    classifier = [stem for stem in ("cls", "cls.norm", "cls.output") if f"{stem}.weight" in shapes]
+    if own("pooling_type") != _RANK and (own("pooling_type") in modes or not classifier):
+        dense = [stem for stem in ("dense_2", "dense_3") if f"{stem}.weight" in shapes]
+        width = shapes[f"{dense[-1]}.weight"][0] if dense else own("embedding_length_out", own("embedding_length"))
+        pooling, head = modes.get(own("pooling_type"), "mean"), [(stem, "linear") for stem in dense]
+        return embedder_untrusted(
+            {"task": "embedding", "pooling": pooling, "dimensions": width, "head": head, "normalize": True, **common}
+        )
+    if not classifier:
+        raise ModelRefused("this GGUF is a reranker without its classifier (tensor 'cls.output.weight')")
+    modern, causal = name == "modern-bert", name not in ENCODERS and own("attention.causal", True)
+    steps = {
+        "cls": own("classifier.activation", "gelu" if modern else "tanh"),
+        "cls.norm": "norm",
+        "cls.output": "softmax" if name in ("qwen3", "qwen3vl") else "linear",
+    }
+    return embedder_untrusted(
+        {
+            "task": "rerank",
+            "pooling": "last" if causal else modes.get(own("classifier.pooling_type"), "mean" if modern else "cls"),
+            "dimensions": 1,
+            "head": [(stem, steps[stem]) for stem in classifier],
+            "typed": name == "bert" and shapes.get("token_types.weight", ())[:-1] > (1,),
+            "template": metadata.get("tokenizer.chat_template.rerank", ""),
+            **common,
+        }
+    )
+
+
+def _special_ids(metadata: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """The ids around the texts, with llama.cpp's defaults for each kind of tokenizer."""
+    keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
+    model, pre = keys.get("model"), str(keys.get("pre"))
+    if model == "bert":
+        separator = [keys.get("seperator_token_id", 102)]  # so the format spells it
+        return {"before": [keys.get("bos_token_id", 101)], "between": separator, "after": separator}
+
+    def added(key: str, token: int | None, *, usually: bool) -> list[Any]:
+        return [token] if token is not None and keys.get(f"add_{key}_token", usually) else []
+
+    begins = model == "llama" or (pre in PRE_TOKENIZERS and PRE_TOKENIZERS[pre].adds_bos)
+    separates = pre in ("jina-v1-en", "jina-v2-code", "roberta-bpe")
+    after = added("eos", keys.get("eos_token_id", keys.get("seperator_token_id")), usually=model == "t5")
+    return {
+        "before": added("bos", keys.get("bos_token_id"), usually=begins),
+        "between": after + added("sep", keys.get("seperator_token_id"), usually=separates),
+        "after": after,
+    }

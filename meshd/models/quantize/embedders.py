@@ -1,0 +1,378 @@
+"""The GGUF that an embedding model or a cross-encoder becomes.
+
+Each family of checkpoints is one function in `FAMILIES`. It gives llama.cpp's keys and takes the tensors that the library needs.
+The checkpoint's own ``tokenizer.json`` is kept, so a text has the same ids as in sentence-transformers. Only small files and
+headers are read. Errors: ModelRefused naming the architecture, key or tensor.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from meshd.errors import ModelRefused
+from meshd.models.checkpoint import TensorInfo
+from meshd.models.gguf.architectures import SECTION
+from meshd.models.gguf.embedder import POOLING_TYPES, EmbedderSpec, HeadStep, embedder_untrusted
+from meshd.models.gguf.reader import GgufTensor
+from meshd.models.gguf.tokenizer import Json
+from meshd.models.hub import HubRepository
+from meshd.models.quantize.conversion import (
+    Conversion,
+    Shape,
+    SourcePart,
+    count_in,
+    general_keys,
+    gguf_of,
+    number_in,
+    plan_weights,
+    size_of,
+    take_tensor,
+)
+from meshd.models.quantize.mixtures import Build, tensor_type
+from meshd.models.quantize.sentence_transformers import CheckpointFiles, is_classifier, read_pipeline, read_tokenizer
+from meshd.models.spec import refuse_unsafe
+
+_WRAPPERS: Final = ("bert.", "roberta.", "distilbert.", "mpnet.", "model.", "0.auto_model.")
+_OLD_NAMES: Final = {"gamma": "weight", "beta": "bias"}
+_GELU: Final = ("gelu", "gelu_new", "gelu_pytorch_tanh")
+
+
+class _Plan:
+    """The keys and tensors of one GGUF, as a family adds them."""
+
+    def __init__(self, config: Json, tensors: list[TensorInfo], mixture: str, scratch: Path) -> None:
+        self.config, self.mixture, self.scratch = config, mixture, scratch
+        self.sources = {_usual_name(tensor.name): tensor for tensor in tensors}
+        self.keys: dict[str, tuple[str, Any]] = {}
+        self.made: list[GgufTensor] = []
+        self.parts: list[SourcePart] = []
+        self.architecture = ""
+        self.width = self.layers = 0
+        self.spec = EmbedderSpec("embedding", "mean", 1, 8)
+
+    def count(self, key: str, default: int | None = None) -> int:
+        return count_in(self.config, key, default)
+
+    def assume(self, **allowed: tuple[object, ...]) -> None:
+        """Refuse settings that llama.cpp would ignore."""
+        for key, values in allowed.items():
+            if self.config.get(key) not in (None, *values):
+                raise ModelRefused(f"config.json has {key} = {self.config[key]!r}, which llama.cpp would ignore")
+
+    def begin(self, architecture: str, *, layers: int, width: int, heads: int, feed: int, context: int) -> None:
+        if width % heads and "head_dim" not in self.config:
+            raise ModelRefused(f"config.json: a width of {width} cannot be divided among {heads} heads")
+        self.architecture, self.width, self.layers = architecture, width, layers
+        self.spec = EmbedderSpec("embedding", "mean", width, context)
+        self.set({"block_count": layers, "embedding_length": width, "feed_forward_length": feed})
+        self.set({"context_length": context, "attention.head_count": heads, "attention.causal": False})
+
+    def set(self, values: Mapping[str, int | float | str]) -> None:
+        kinds = {bool: "BOOL", int: "UINT32", float: "FLOAT32", str: "STRING"}
+        self.keys |= {f"{self.architecture}.{key}": (kinds[type(value)], value) for key, value in values.items()}
+
+    def add(self, name: str, source: str, shape: Shape, *, skipped: int = 0, added: float = 0.0) -> None:
+        """Make tensor ``name`` of ``source``, without its first ``skipped`` rows, and with ``added`` on every value."""
+        tensor = take_tensor(self.sources, source, (shape[0] + skipped, *shape[1:]))
+        tensor = replace(tensor, shape=shape, start=tensor.start + tensor.size_bytes // tensor.shape[0] * skipped)
+        large = name == "token_embd.weight" or name.startswith("blk.")
+        build = Build(self.architecture, self.layers, 1, 0, tied=True)
+        kind = tensor_type(self.mixture, build, name, shape) if large else "F32"
+        start = self.made[-1].end if self.made else 0
+        self.made.append(GgufTensor(name, kind, shape, self.scratch, start, start + size_of(math.prod(shape), kind)))
+        self.parts.append(SourcePart(tensor, self.made[-1], 0, 0, added))
+
+    def module(self, name: str, source: str, *shape: int, biased: bool = True) -> None:
+        """A linear layer or a norm, with its bias if it has one."""
+        self.add(f"{name}.weight", f"{source}.weight", shape)
+        if f"{source}.bias" in self.sources:
+            if not biased:
+                raise ModelRefused(f"tensor '{source}.bias' has no place in llama.cpp's {self.architecture!r}")
+            self.add(f"{name}.bias", f"{source}.bias", shape[:1])
+
+    def blocks(self, prefix: str, modules: Mapping[str, tuple[Any, ...]], *, biased: bool = True) -> None:
+        """The same modules in every layer: llama.cpp's name -> the checkpoint's name and the shape."""
+        for layer in range(self.layers):
+            for name, (source, *shape) in modules.items():
+                self.module(f"blk.{layer}.{name}", f"{prefix}.{layer}.{source}", *shape, biased=biased)
+
+    def classify(self, dense: str, activation: HeadStep, output: str, norm: str = "") -> None:
+        """The head of a cross-encoder, if the checkpoint is one."""
+        if not is_classifier(self.config):
+            return
+        if (last := self.sources.get(f"{output}.weight")) is not None and last.shape[:1] != (1,):
+            raise ModelRefused(f"this classifier has {last.shape[0]} labels; only one with a single score can rerank")
+        self.module("cls", dense, self.width, self.width)
+        if norm:
+            self.module("cls.norm", norm, self.width)
+        self.module("cls.output", output, 1, self.width)
+        middle: list[tuple[str, HeadStep]] = [("cls.norm", "norm")] if norm else []
+        self.spec = msgspec.structs.replace(
+            self.spec,
+            task="rerank",
+            pooling="mean" if self.config.get("classifier_pooling") == "mean" else "cls",
+            dimensions=1,
+            head=(("cls", activation), *middle, ("cls.output", "linear")),
+            typed=any(each.name == "token_types.weight" and each.shape[0] > 1 for each in self.made),
+        )
+
+
+def _usual_name(name: str) -> str:
+    for wrapper in _WRAPPERS:
+        name = name.removeprefix(wrapper)
+    stem, dot, last = name.rpartition(".")
+    return stem + dot + _OLD_NAMES.get(last, last)
+
+
+# --- the families -----------------------------------------------------------------------------------------------------
+
+_BERT_LAYER: Final = (
+    "attention.self.query attention.self.key attention.self.value attention.output.dense attention.output.LayerNorm"
+    " intermediate.dense output.dense output.LayerNorm"
+)
+_MPNET_LAYER: Final = (
+    "attention.attn.q attention.attn.k attention.attn.v attention.attn.o attention.LayerNorm"
+    " intermediate.dense output.dense output.LayerNorm"
+)
+_DISTILBERT_LAYER: Final = (
+    "attention.q_lin attention.k_lin attention.v_lin attention.out_lin sa_layer_norm"
+    " ffn.lin1 ffn.lin2 output_layer_norm"
+)
+
+
+def _like_bert(plan: _Plan, prefix: str, layer: str, skipped: int = 0) -> None:
+    """``layer`` names the modules of one layer. ``skipped``: the first rows of the table of positions, which no token gets."""
+    plan.assume(hidden_act=_GELU, position_embedding_type=("absolute",), is_decoder=(False,))
+    width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
+    layers, heads = plan.count("num_hidden_layers"), plan.count("num_attention_heads")
+    context = plan.count("max_position_embeddings") - skipped
+    plan.begin("bert", layers=layers, width=width, heads=heads, feed=feed, context=context)
+    plan.set({"attention.layer_norm_epsilon": number_in(plan.config, "layer_norm_eps", 1e-12)})
+    plan.add("position_embd.weight", "embeddings.position_embeddings.weight", (context, width), skipped=skipped)
+    _embeddings(plan, "embeddings.LayerNorm")
+    shapes = {
+        **dict.fromkeys(("attn_q", "attn_k", "attn_v", "attn_output"), (width, width)),
+        "attn_output_norm": (width,),
+        "ffn_up": (feed, width),
+        "ffn_down": (width, feed),
+        "layer_output_norm": (width,),
+    }
+    plan.blocks(prefix, {name: (source, *shapes[name]) for name, source in zip(shapes, layer.split(), strict=True)})
+
+
+def _embeddings(plan: _Plan, norm: str) -> None:
+    plan.module("token_embd", "embeddings.word_embeddings", plan.count("vocab_size"), plan.width)
+    plan.module("token_embd_norm", norm, plan.width)
+    if "embeddings.token_type_embeddings.weight" in plan.sources:
+        plan.module("token_types", "embeddings.token_type_embeddings", plan.count("type_vocab_size", 2), plan.width)
+
+
+def _bert(plan: _Plan) -> None:
+    _like_bert(plan, "encoder.layer", _BERT_LAYER)
+    plan.classify("pooler.dense", "tanh", "classifier")
+
+
+def _roberta(plan: _Plan) -> None:
+    _like_bert(plan, "encoder.layer", _BERT_LAYER, skipped=plan.count("pad_token_id", 1) + 1)
+    plan.classify("classifier.dense", "tanh", "classifier.out_proj")
+
+
+def _mpnet(plan: _Plan) -> None:
+    """BERT with a bias on attention that depends on distance, which the engine adds (`llama_engine/relative_bias.py`)."""
+    plan.assume(relative_attention_num_buckets=(32,))
+    _like_bert(plan, "encoder.layer", _MPNET_LAYER, skipped=2)
+    plan.module("attn_rel_b", "encoder.relative_attention_bias", 32, plan.count("num_attention_heads"))
+    plan.classify("classifier.dense", "tanh", "classifier.out_proj")
+
+
+def _distilbert(plan: _Plan) -> None:
+    names = {"hidden_size": "dim", "intermediate_size": "hidden_dim", "hidden_act": "activation"}
+    names |= {"num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
+    plan.config = plan.config | {usual: plan.config.get(own) for usual, own in names.items()}
+    _like_bert(plan, "transformer.layer", _DISTILBERT_LAYER)
+    plan.classify("pre_classifier", "relu", "classifier")
+
+
+def _nomic_bert(plan: _Plan) -> None:
+    off = ("causal", "prenorm", "rotary_emb_interleaved", "use_rms_norm", "moe_every_n_layers", "rotary_emb_scale_base")
+    plan.assume(activation_function=("swiglu",), rotary_emb_fraction=(1,), **dict.fromkeys(off, (False,)))
+    width, feed, context = plan.count("n_embd"), plan.count("n_inner"), plan.count("max_trained_positions", 2048)
+    plan.begin(
+        "nomic-bert", layers=plan.count("n_layer"), width=width, heads=plan.count("n_head"), feed=feed, context=context
+    )
+    plan.set({"attention.layer_norm_epsilon": number_in(plan.config, "layer_norm_epsilon", 1e-12)})
+    plan.set({"rope.freq_base": number_in(plan.config, "rotary_emb_base", 1e4)})
+    _embeddings(plan, "emb_ln")
+    plan.blocks("encoder.layers", {"attn_output_norm": ("norm1", width), "layer_output_norm": ("norm2", width)})
+    matrices = {
+        "attn_qkv": ("attn.Wqkv", 3 * width, width),
+        "attn_output": ("attn.out_proj", width, width),
+        "ffn_up": ("mlp.fc11", feed, width),
+        "ffn_gate": ("mlp.fc12", feed, width),
+        "ffn_down": ("mlp.fc2", width, feed),
+    }
+    plan.blocks("encoder.layers", matrices, biased=False)
+
+
+def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mapping[str, tuple[str, float]]) -> None:
+    """Layers with a window between those with full attention. ``thetas``: the older key and the default of each kind's base."""
+    kinds = ["full_attention" if at % period == full_at else "sliding_attention" for at in range(plan.layers)]
+    plan.assume(layer_types=(kinds,), rope_scaling=())
+    plan.set({"attention.sliding_window_pattern": period})
+    by_kind = plan.config.get("rope_parameters")
+    for key, (kind, (older, default)) in zip(("rope.freq_base", "rope.freq_base_swa"), thetas.items(), strict=True):
+        rope = by_kind.get(kind) if isinstance(by_kind, dict) else None
+        rope = rope if isinstance(rope, dict) else {"rope_theta": plan.config.get(older)}
+        if rope.get("rope_type", "default") != "default":
+            raise ModelRefused(f"config.json scales positions by {rope['rope_type']!r}, which cannot be converted")
+        plan.set({key: number_in(rope, "rope_theta", default)})
+
+
+def _begin_as_usual(plan: _Plan, architecture: str) -> tuple[int, int]:
+    """Returns the widths of the layers and of their networks."""
+    width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
+    layers, heads = plan.count("num_hidden_layers"), plan.count("num_attention_heads")
+    context = plan.count("max_position_embeddings")
+    plan.begin(architecture, layers=layers, width=width, heads=heads, feed=feed, context=context)
+    return width, feed
+
+
+def _modern_bert(plan: _Plan) -> None:
+    plan.assume(hidden_activation=("gelu", "silu"), classifier_activation=("gelu", "silu"))
+    width, feed = _begin_as_usual(plan, "modern-bert")
+    plan.set({"attention.layer_norm_epsilon": number_in(plan.config, "norm_eps", 1e-5)})
+    plan.set({"attention.sliding_window": plan.count("local_attention", 128)})
+    plan.set({"hidden_activation": plan.config.get("hidden_activation") or "gelu"})
+    thetas = {"full_attention": ("global_rope_theta", 1.6e5), "sliding_attention": ("local_rope_theta", 1e4)}
+    _alternating_attention(plan, plan.count("global_attn_every_n_layers", 3), 0, thetas)
+    plan.module("token_embd", "embeddings.tok_embeddings", plan.count("vocab_size"), width)
+    plan.module("token_embd_norm", "embeddings.norm", width, biased=False)
+    plan.module("output_norm", "final_norm", width, biased=False)
+    modules = {
+        "attn_qkv": ("attn.Wqkv", 3 * width, width),
+        "attn_output": ("attn.Wo", width, width),
+        "ffn_norm": ("mlp_norm", width),
+        "ffn_up": ("mlp.Wi", 2 * feed, width),
+        "ffn_down": ("mlp.Wo", width, feed),
+    }
+    plan.blocks("layers", modules, biased=False)
+    for layer in range(1, plan.layers):  # the first has none
+        plan.module(f"blk.{layer}.attn_norm", f"layers.{layer}.attn_norm", width, biased=False)
+    plan.classify("head.dense", plan.config.get("classifier_activation") or "gelu", "classifier", norm="head.norm")
+
+
+def _embedding_gemma(plan: _Plan) -> None:
+    if plan.config.get("use_bidirectional_attention") is not True:
+        raise ModelRefused("of the models of type 'gemma3_text', only those that attend in both directions embed")
+    width, feed = _begin_as_usual(plan, "gemma-embedding")
+    head, kv_heads = plan.count("head_dim", 256), plan.count("num_key_value_heads")
+    queries, keys = plan.count("num_attention_heads") * head, kv_heads * head
+    plan.assume(query_pre_attn_scalar=(head,), hidden_activation=_GELU, attn_logit_softcapping=())
+    if plan.mixture == "F16":  # its activations exceed the range of that type
+        plan.mixture = "BF16"
+    plan.set({"attention.head_count_kv": kv_heads, "attention.key_length": head, "attention.value_length": head})
+    plan.set({"attention.layer_norm_rms_epsilon": number_in(plan.config, "rms_norm_eps", 1e-6)})
+    plan.set({"attention.sliding_window": plan.count("sliding_window")})
+    period = plan.count("_sliding_window_pattern", plan.count("sliding_window_pattern", 6))
+    thetas = {"full_attention": ("rope_theta", 1e6), "sliding_attention": ("rope_local_base_freq", 1e4)}
+    _alternating_attention(plan, period, period - 1, thetas)
+    plan.module("token_embd", "embed_tokens", plan.count("vocab_size"), width)
+    matrices = {
+        "attn_q": ("self_attn.q_proj", queries, width),
+        "attn_k": ("self_attn.k_proj", keys, width),
+        "attn_v": ("self_attn.v_proj", keys, width),
+        "attn_output": ("self_attn.o_proj", width, queries),
+        "ffn_gate": ("mlp.gate_proj", feed, width),
+        "ffn_up": ("mlp.up_proj", feed, width),
+        "ffn_down": ("mlp.down_proj", width, feed),
+    }
+    plan.blocks("layers", matrices, biased=False)
+    norms = {
+        "attn_norm": ("input_layernorm", width),
+        "post_attention_norm": ("post_attention_layernorm", width),
+        "ffn_norm": ("pre_feedforward_layernorm", width),
+        "post_ffw_norm": ("post_feedforward_layernorm", width),
+        "attn_q_norm": ("self_attn.q_norm", head),
+        "attn_k_norm": ("self_attn.k_norm", head),
+    }
+    plan.add("output_norm.weight", "norm.weight", (width,), added=1.0)  # Gemma's norms multiply by 1 + weight
+    for layer in range(plan.layers):
+        for name, (source, size) in norms.items():
+            plan.add(f"blk.{layer}.{name}.weight", f"layers.{layer}.{source}.weight", (size,), added=1.0)
+
+
+def _decoder(plan: _Plan) -> None:
+    """A language model without its head, converted like one that chats."""
+    plan.assume(is_causal=(True,), use_bidirectional_attention=(False,))
+    tensors = [replace(each, name=f"model.{name}") for name, each in plan.sources.items() if "lm_head" not in name]
+    config = plan.config | {"tie_word_embeddings": True}
+    made = plan_weights(config, lambda: tensors, plan.mixture, plan.scratch, {})
+    model = made.model
+    plan.architecture, plan.width = model.metadata["general.architecture"], plan.count("hidden_size")
+    plan.keys = {key: (model.types[key], value) for key, value in model.metadata.items()}
+    plan.made, plan.parts = list(model.tensors), list(made.parts)
+    plan.spec = EmbedderSpec("embedding", "last", plan.width, plan.count("max_position_embeddings"))
+
+
+_ENCODERS: Final[Mapping[str, Callable[[_Plan], None]]] = {
+    "bert": _bert,
+    **dict.fromkeys(("roberta", "xlm-roberta", "camembert"), _roberta),
+    "mpnet": _mpnet,
+    "distilbert": _distilbert,
+    "nomic_bert": _nomic_bert,
+    "modernbert": _modern_bert,
+}
+FAMILIES: Final[Mapping[str, Callable[[_Plan], None]]] = {
+    **_ENCODERS,
+    "gemma3_text": _embedding_gemma,
+    **dict.fromkeys(("qwen2", "qwen3", "llama", "mistral"), _decoder),
+}
+"""``model_type`` in ``config.json`` -> its conversion."""
+
+
+# --- the whole --------------------------------------------------------------------------------------------------------
+
+
+def is_embedder_checkpoint(origin: Path | HubRepository) -> bool:
+    """True for an encoder, a classifier, or any checkpoint that sentence-transformers has saved."""
+    files = CheckpointFiles(origin)
+    config = files.json("config.json")
+    if not config or SECTION in config:  # the latter is a folder of meshd's own store
+        return False
+    return str(config.get("model_type")) in _ENCODERS or is_classifier(config) or bool(files.modules())
+
+
+def plan_embedder(files: CheckpointFiles, mixture: str, scratch: Path) -> Conversion:
+    """The conversion of a checkpoint for which `is_embedder_checkpoint` holds."""
+    config = files.json("config.json")
+    kind = str(config.get("model_type"))
+    if kind not in FAMILIES:
+        raise ModelRefused(
+            f"meshd cannot convert an embedding model of type {kind[:40]!r} (only {', '.join(FAMILIES)}): "
+            "pull a GGUF of it, if llama.cpp runs it"
+        )
+    if kind != "nomic_bert":  # it names code of its own, which llama.cpp replaces
+        refuse_unsafe(config)
+    plan = _Plan(config, files.tensors(), mixture, scratch)
+    FAMILIES[kind](plan)
+    if is_classifier(config) and plan.spec.task != "rerank":
+        raise ModelRefused(f"meshd cannot convert a classifier of type {kind!r}: pull a GGUF of it")
+    tokenizer = read_tokenizer(files)
+    spec, dense = read_pipeline(files, plan.spec, tokenizer)
+    width = plan.width
+    for folder, (name, _) in zip(dense, spec.head, strict=False):
+        plan.sources = {tensor.name: tensor for tensor in files.tensors(folder)}
+        rows = count_in(files.json(f"{folder}/config.json"), "out_features")
+        plan.module(name, "linear", rows, width)
+        width = rows
+    plan.set({"pooling_type": POOLING_TYPES[spec.pooling]})
+    model = gguf_of(plan.keys | general_keys(plan.architecture, plan.mixture), plan.made)
+    checked = embedder_untrusted(msgspec.to_builtins(spec))
+    return Conversion(model, tuple(plan.parts), checked, json.loads(tokenizer.to_str()))
