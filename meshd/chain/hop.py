@@ -531,6 +531,7 @@ class HopSession:
             reserve_tokens=step.reserve_tokens,
             sampling=plan.sampling if last else None,
             history=step.history if last else (),
+            guessed=len(step.guess),
             answers=plan.answers if step.start < plan.prompt_len else (),
         )
         if last and (guide := step.guide) is not None:

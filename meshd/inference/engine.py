@@ -113,6 +113,7 @@ class Run(Packed, frozen=True):
     targets: tuple[TokenId, ...] = ()
     answers: Answers = ()
     spans: Spans = ()
+    guessed: Position = 0  # so many of the positions before its end hold guesses, those of earlier runs included
 
     def __post_init__(self) -> None:
         if self.emit > self.n:
@@ -195,7 +196,8 @@ class Export(Packed, frozen=True):
 class ExportSnapshot(Packed, frozen=True):
     """Asks for a piece of the recurrent state of ``part``, from ``layer`` on, in about ``most_bytes``.
 
-    ``position`` 0 takes a new snapshot where the session is now. Later pieces name its position, since the session goes on.
+    The first piece is of the latest state up to ``position`` that the session has and that holds no guess. Later pieces name the
+    position that it came back with, since the session goes on. With ``layer`` beyond ``part``, only the position comes back.
     """
 
     KIND = "export_snapshot"
@@ -219,7 +221,8 @@ class Exported(Packed, frozen=True):
 
 
 class BeginCopy(Packed, frozen=True):
-    """Opens a copy that starts at position ``first``, or with the first ``shared`` positions of the copy ``base``."""
+    """Opens a copy that starts at position ``first``, or with the first ``shared`` positions of the copy ``base``.
+    A copy that is its own base is cut there."""
 
     KIND = "begin_copy"
 
@@ -323,11 +326,16 @@ class EngineInfo:
     warnings: tuple[str, ...] = ()
     rewinds: bool = True  # a session can roll tokens back, as speculative decoding requires
     layout: str = ""  # names the format of its copies; "": it makes none
+    snapshot_bytes: int = 0  # the state of its recurrent layers, which a copy needs beside its positions
     pairs: bool = False  # it implements `Pairing`
     version: str = ""  # of the library that computes
     build: str = ""  # what that library uses of this device
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
+
+    def prompt_row_s(self, layers: LayerRange) -> float:
+        """What computing one position of a prompt takes in ``layers``."""
+        return self.layer_ms_64 * len(layers) / 64_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -391,8 +399,7 @@ class Engine(Protocol):
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
-        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``.
-        An engine that makes copies and is not one that ``rewinds`` has snapshots."""
+        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``."""
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:

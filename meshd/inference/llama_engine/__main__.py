@@ -43,6 +43,7 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         private_bytes=0,
         rewinds=stage.packs,
         layout=stage.layout,
+        snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
         pairs=stage.pairs,
         warnings=tuple(warnings),
         version=VERSION,

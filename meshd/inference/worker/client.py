@@ -294,6 +294,7 @@ class WorkerEngine(WorkerClient):
             layer_ms_64=loaded.layer_ms_64,
             warnings=loaded.warnings,
             rewinds=loaded.rewinds,
+            snapshot_bytes=loaded.snapshot_bytes,
             layout=loaded.layout,
             pairs=loaded.pairs,
             version=loaded.version,

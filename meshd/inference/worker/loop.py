@@ -48,6 +48,7 @@ from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usabl
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.stage import Array, Item, PairingStage, RowCodec, Sampler, Stage
+from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -499,7 +500,9 @@ class Loop:
         )
         rows = running.rows[piece.first : piece.first + piece.n]
         turn_prompt_len = run.schedule.turn_prompt_len(start)
-        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, run.prompt_len, run.spans)
+        session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None
+        facts = run.prompt_len, run.spans, session.final
+        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts)
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]

@@ -59,6 +59,7 @@ class Loaded(Packed, frozen=True):
     warnings: tuple[str, ...]
     rewinds: bool = True  # a session can be truncated at any position
     layout: str = ""  # `CopyingStage.layout`, for a stage that is one
+    snapshot_bytes: int = 0  # of its recurrent layers
     pairs: bool = False  # it is a `PairingStage`
     version: str = ""  # of the library that computes
     build: str = ""  # what the library uses of this device

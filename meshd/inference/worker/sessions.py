@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -108,9 +108,8 @@ class WorkerSession(Generic[StateT]):
     last_used: float
     last: LastRow | None = None
     latest: tuple[int, LastRow] | None = None  # of a state that cannot be truncated: its last position
-    snapshots: dict[int, list[bytes]] = field(
-        default_factory=dict
-    )  # recurrent states that are being exported, by position
+    snapshots: dict[int, Sequence[bytes | memoryview]] = field(default_factory=dict)  # being exported, by position
+    final: int = MAX_POSITION  # positions from here on hold guesses
 
     @property
     def nbytes(self) -> int:

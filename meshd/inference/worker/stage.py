@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from meshd.inference.engine import Choice, Run
 from meshd.inference.pictures import Spans
 from meshd.inference.worker.sessions import State
+from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -21,7 +22,7 @@ class Item:
 
     ``rows`` are int64 ids ``[n]`` where the step starts the model, else residuals ``[n, hidden]``. ``prompt_len`` fixes the
     arithmetic: positions below it are computed in blocks, the others row by row. An item lies within one turn of its
-    conversation (`schedule.py`), so a longer prompt may be ``expected``.
+    conversation (`schedule.py`), so a longer prompt may be ``expected``. Positions from ``final`` on hold guesses.
     """
 
     state: Any  # the stage's own kind
@@ -32,6 +33,7 @@ class Item:
     rows: Any  # arrays from the loop, tensors inside of the torch stage
     expected: int = 0
     spans: Spans = ()  # of the prompt's pictures
+    final: int = MAX_POSITION
 
     @property
     def whole_prompt_len(self) -> int:
