@@ -13,6 +13,7 @@ from meshd.inference.worker.copies import WorkerCopies
 from meshd.inference.worker.messages import Positions
 from meshd.inference.worker.sessions import Sessions
 from meshd.inference.worker.stage import Item
+from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import MB, LayerRange
 from tests.copies.faults import sealed
 
@@ -43,7 +44,7 @@ class Worker:
 
     def snapshot(self, layers, part, session="s"):
         """One piece for each recurrent layer."""
-        made = Exported(0, b"", part.start)
+        made = Exported(MAX_POSITION, b"", part.start)
         while made.next_layer < part.end:
             made = self.ask(ExportSnapshot(session, layers, part, made.end, made.next_layer, 1), Exported)
             yield made.piece

@@ -137,6 +137,7 @@ class HashEngine(WorkerClient):
             dtype=spec.dtype,
             arith=stage.arith,
             layout=stage.layout,
+            snapshot_bytes=sum(size for _, size in stage.sizes(layers)),
             deterministic=True,
             rewinds=stage.packs,
             generation=generation,

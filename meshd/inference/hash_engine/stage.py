@@ -196,8 +196,8 @@ class HashStage:
         if self.checkpoints:
             state.checkpoint()
 
-    def snapshots(self, state: HashState) -> list[bytes]:
-        return state.snapshots()
+    def snapshots(self, state: HashState, position: int) -> list[bytes]:
+        return state.checkpoints.get(position) or state.snapshots()
 
     def reach(self, state: HashState, end: int) -> int:
         return state.reach(end)

@@ -41,7 +41,6 @@ def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tu
         layer_ms_1=stage.layer_ms_1,
         layer_ms_64=stage.layer_ms_64,
         private_bytes=0,
-        rewinds=stage.packs,
         layout=stage.layout,
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
         pairs=stage.pairs,

@@ -8,7 +8,10 @@ So a checkpoint is a sequence without cells that no session needs at present. It
 
 Checkpoints are taken where a pass begins, so what follows one is computed in the same passes again. They are thinned so that the
 gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
-when the template leaves out the model's thinking. Single-threaded.
+when the template leaves out the model's thinking.
+
+A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
+pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`). Single-threaded.
 """
 
 from __future__ import annotations
@@ -20,10 +23,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+import numpy as np
+
 from meshd.errors import Busy
 from meshd.inference.llama_engine.pool import PASS_ROWS
+from meshd.inference.worker.stage import Array
 
-MOST_CHECKPOINTS: Final = 8  # of one session
+MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses
+ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
 _OPENING_TOKENS: Final = (
     8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
 )
@@ -31,10 +38,12 @@ _OPENING_TOKENS: Final = (
 
 @dataclass(eq=False)
 class StateCheckpoint:
-    """``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0."""
+    """``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
+    ``brief``: it is there only for the guesses that follow it."""
 
     position: int
     turn: int
+    brief: bool = False
     sequence: int = 0
 
 
@@ -44,11 +53,45 @@ class _Session(Protocol):
     checkpoints: list[StateCheckpoint]
 
 
-def checkpoint_for(start: int, prompt_len: int) -> StateCheckpoint | None:
-    """The checkpoint to take before a pass that begins at ``start``: one for each block, and one where the answer begins."""
-    if not start or (start > prompt_len and start % PASS_ROWS):
+def checkpoint_for(
+    held: Sequence[StateCheckpoint], start: int, prompt_len: int, *, spacing: int = PASS_ROWS, guesses: bool = False
+) -> StateCheckpoint | None:
+    """The checkpoint to add to ``held`` before a pass that begins at ``start``: one for each block, one where the answer begins,
+    one for each ``spacing`` of its rows, and one if the pass has ``guesses``."""
+    if not start:
         return None
+    if start > prompt_len and start - max((each.position for each in held if not each.brief), default=0) < spacing:
+        return StateCheckpoint(start, 0, brief=True) if guesses else None
     return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + _OPENING_TOKENS else 0)
+
+
+def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
+    """Without the brief ones that no session goes back to whose first ``final`` positions are right."""
+    anchor = max((each.position for each in checkpoints if each.position <= final), default=0)
+    return [each for each in checkpoints if not each.brief or each.position >= anchor]
+
+
+class GuessedRows:
+    """The rows that entered a session's latest passes with guesses."""
+
+    def __init__(self) -> None:
+        self._rows: dict[int, Array] = {}  # by position
+
+    def add(self, start: int, rows: Array) -> None:
+        self._rows = {at: row for at, row in self._rows.items() if start - PASS_ROWS <= at < start}
+        self._rows.update(enumerate(rows.copy(), start))
+
+    def up_to(self, end: int) -> GuessedRows:
+        """A copy without the positions from ``end`` on."""
+        kept = GuessedRows()
+        kept._rows = {at: row for at, row in self._rows.items() if at < end}
+        return kept
+
+    def between(self, start: int, end: int) -> Array | None:
+        """The rows ``[start, end)``, if there are some and all are here."""
+        if start >= end or not all(at in self._rows for at in range(start, end)):
+            return None
+        return np.stack([self._rows[at] for at in range(start, end)])
 
 
 def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
@@ -63,6 +106,11 @@ def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
         if each.turn != turn
     }
     return sorted(loss, key=loss.__getitem__)
+
+
+def _thin(held: list[StateCheckpoint]) -> None:
+    lasting = [each for each in held if not each.brief]
+    held.remove((expendable(lasting) or lasting)[0])
 
 
 class Sequences:
@@ -92,10 +140,10 @@ class Sequences:
         """Append a checkpoint if it is new and there is a place. True: the caller must put the state into its sequence."""
         held = session.checkpoints
         if held and held[-1].position == checkpoint.position:
-            held[-1].turn = checkpoint.turn or held[-1].turn
+            held[-1].turn, held[-1].brief = checkpoint.turn or held[-1].turn, checkpoint.brief and held[-1].brief
             return False
-        if len(held) >= MOST_CHECKPOINTS:
-            held.remove((expendable(held) or held)[0])
+        if not checkpoint.brief and sum(not each.brief for each in held) >= MOST_CHECKPOINTS:
+            _thin(held)
         if not self._make_room(urgent=bool(checkpoint.turn)):
             return False
         checkpoint.sequence = self._lend(checkpoint)

@@ -23,7 +23,7 @@ from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
-from meshd.inference.worker.copy_store import StateRows
+from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.models.gguf.architectures import (
     Metadata,
     architecture_of,
@@ -188,7 +188,7 @@ class Segment:
         numbers = enumerate(self._blocks, self.layers.start)
         return {block: layer - layers.start for layer, block in numbers if layer in layers}
 
-    def snapshots(self, sequence: int) -> dict[int, bytes]:
+    def snapshots(self, sequence: int) -> dict[int, Bytes]:
         """The present recurrent states, by block."""
         form = self.format
         self._context.share(sequence, self._passing, 0, 0)

@@ -20,6 +20,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,7 +30,14 @@ import numpy as np
 from meshd import device
 from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
 from meshd.inference.llama_engine.answer_products import AnswerProducts
-from meshd.inference.llama_engine.checkpoints import Sequences, StateCheckpoint, checkpoint_for
+from meshd.inference.llama_engine.checkpoints import (
+    ANSWER_SPACING,
+    GuessedRows,
+    Sequences,
+    StateCheckpoint,
+    checkpoint_for,
+    still_needed,
+)
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
@@ -40,7 +48,7 @@ from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments,
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copies import all_finite
-from meshd.inference.worker.copy_store import StateRows
+from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
 from meshd.kv_budget import SPARE_CELLS, pool_cells
@@ -83,6 +91,10 @@ class LlamaState:
         self.have = 0
         self.sequence: int | None = None
         self.checkpoints: list[StateCheckpoint] = []
+        self.guessed = GuessedRows()
+        self.overshot = (
+            False  # its recurrent state is beyond ``have``, until the next step computes it from a checkpoint
+        )
         self._stage = stage
         self.log_from = 0  # a copy may come without the log of earlier positions
         self._wanted = 0
@@ -93,11 +105,16 @@ class LlamaState:
             self.cut_back(n)
 
     def cut_back(self, n: int) -> None:
-        """Drop positions from ``n`` on, including those of a failed step. A recurrent state goes back to a checkpoint."""
+        """Drop positions from ``n`` on, including those of a failed step. A recurrent state goes back to a checkpoint, unless
+        it has the rows that follow that."""
         if self.sequence is not None:
             self.checkpoints = [each for each in self.checkpoints if each.position <= n]
-            self.have = self.checkpointed(n) if self._stage.checkpoints else n
-            self._stage.go_back(self.sequence, self.have, self.checkpoints[-1] if self.checkpoints else None)
+            start = self.checkpointed(n) if self._stage.checkpoints else n
+            self.guessed = self.guessed.up_to(n)
+            self.overshot = self.guessed.between(start, n) is not None
+            self.have = n if self.overshot else start
+            if not self.overshot:
+                self._stage.go_back(self.sequence, start, self.checkpoints[-1] if self.checkpoints else None)
 
     def checkpointed(self, end: int) -> int:
         """The position of the last checkpoint up to ``end``, or 0."""
@@ -118,7 +135,8 @@ class LlamaState:
     def copy_from(self, source: LlamaState, tokens: int) -> None:
         self._stage.begin_with(self, source, source.have if self._stage.checkpoints else tokens)
         self.have, self.log_from, self.checkpoints = tokens, source.log_from, list(source.checkpoints)
-        if self._stage.checkpoints and tokens < source.have:
+        self.guessed = source.guessed.up_to(tokens)
+        if self._stage.checkpoints and (tokens < source.have or source.overshot):
             self.cut_back(tokens)
         if source._log is not None:
             self._log = source._log[: self.have].copy()
@@ -285,6 +303,8 @@ class LlamaStage:
         self._sequences.tidy()
         for item in items:
             item.state.truncate(item.start)
+            if item.state.overshot and item.state.have == item.start:
+                self._redo(layers, item, logits=logits)
             if item.state.have < item.start:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
@@ -295,7 +315,7 @@ class LlamaStage:
         try:
             for together in self._passes(items):
                 for item in together if self.checkpoints else ():
-                    self._checkpoint(item.state, checkpoint_for(item.start, item.prompt_len))
+                    self._prepare_return(item, alone=len(together) == 1)
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -306,6 +326,15 @@ class LlamaStage:
             item.state.have = item.start + item.n
         nothing: Array = np.empty((0, self.vocab_size if logits else self.hidden_size), np.float32)
         return [parts[0] if len(parts) == 1 else np.concatenate([nothing, *parts]) for parts in found.values()]
+
+    def _redo(self, layers: LayerRange, item: Item, *, logits: bool) -> None:
+        """Compute the recurrent state before ``item`` from the last checkpoint."""
+        start = item.state.checkpointed(item.start)
+        rows = item.state.guessed.between(start, item.start)
+        item.state.cut_back(start)
+        if rows is not None:  # else the checkpoint has given way to another session
+            again = Item(item.state, start, len(rows), 0, 0, rows)
+            self.step(layers, [replace(again, spans=item.spans)], logits=logits)
 
     def _passes(self, items: Sequence[Item]) -> Iterator[list[Item]]:
         """Split items into passes: one per prompt block, and small equal batches of decode rows."""
@@ -425,7 +454,8 @@ class LlamaStage:
         ]
 
     def is_finite(self, rows: StateRows, /) -> bool:
-        return all_finite(rows.planes, "fp16") and all_finite([rows.log, *rows.snapshots], "fp32")
+        singles = (np.frombuffer(values, np.float32) for values in (rows.log, *rows.snapshots))
+        return all_finite(rows.planes, "fp16") and all(np.isfinite(values).all() for values in singles)
 
     def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
         planes = []
@@ -436,14 +466,17 @@ class LlamaStage:
         log = state.boundary(start, end).tobytes() if logged else b""
         return StateRows(start, end - start, planes, memoryview(log))
 
-    def snapshots(self, state: Any) -> list[bytes]:
+    def snapshots(self, state: LlamaState, position: int) -> list[Bytes]:
         """`worker.copies.RecurrentStage.snapshots`."""
-        found = [(segment, segment.snapshots(state.sequence)) for segment in self._segments_of(state.layers)]
+        sequence = next(
+            (each.sequence for each in state.checkpoints if each.position == position), self._sequence(state)
+        )
+        found = [(segment, segment.snapshots(sequence)) for segment in self._segments_of(state.layers)]
         return [states.get(block, b"") for segment, states in found for block in segment.blocks_of(state.layers)]
 
     def reach(self, state: LlamaState, end: int) -> int:
         """`worker.copies.RecurrentStage.reach`."""
-        return state.have if end >= state.have else state.checkpointed(end)
+        return state.have if end >= state.have and not state.overshot else state.checkpointed(end)
 
     def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
         sequence, start = self._sequence(state), state.have
@@ -491,6 +524,18 @@ class LlamaStage:
         if checkpoint is not None:
             for segment in self._segments:
                 segment.pool.resume(checkpoint.sequence, sequence)
+
+    def _prepare_return(self, item: Item, *, alone: bool) -> None:
+        """Before a pass: keep what its session needs to come back here. A checkpoint moves the session's state, which a batch
+        must then gather, so there they are rarer."""
+        state, guesses = item.state, item.start + item.n > item.final
+        state.checkpoints = still_needed(state.checkpoints, min(item.final, item.start))
+        spacing = ANSWER_SPACING if alone and item.start >= item.whole_prompt_len else PASS_ROWS
+        self._checkpoint(
+            state, checkpoint_for(state.checkpoints, item.start, item.prompt_len, spacing=spacing, guesses=guesses)
+        )
+        if guesses and item.start >= item.prompt_len:
+            state.guessed.add(item.start, item.rows)
 
     def _checkpoint(self, state: LlamaState, checkpoint: StateCheckpoint | None) -> None:
         """Keep the session's present recurrent state in ``checkpoint``, if one is due and there is a place."""

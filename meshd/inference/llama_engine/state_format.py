@@ -111,14 +111,22 @@ class SequenceFormat:
                 planes[tensor.block][:, tensor.at : tensor.at + tensor.size] = values.reshape(n, -1)
         return planes
 
-    def snapshots(self, data: Array) -> dict[int, bytes]:
-        """The recurrent states with which ``data`` ends, by block."""
+    def snapshots(self, data: Array) -> dict[int, Bytes]:
+        """The recurrent states with which ``data`` ends, by block. They are put together within ``data``, because fresh memory
+        costs more than the copying."""
         parts: dict[int, list[Array]] = {block: [] for block in self.snapshot_bytes}
         at = len(data) - sum(_HEAD_BYTES + tensor.size for tensor in self._states)
         for tensor in self._states:
             at += _HEAD_BYTES + tensor.size
             parts[tensor.block].append(data[at - tensor.size : at])
-        return {block: b"".join(tensors) for block, tensors in parts.items()}
+        # Only the last tensor of each block is large. It moves towards the front, over the small ones.
+        parts = {block: [*map(np.copy, tensors[:-1]), tensors[-1]] for block, tensors in parts.items()}
+        found, at = dict[int, Bytes](), 0
+        for block, tensors in parts.items():
+            for values in tensors:
+                data[at : at + len(values)], at = values, at + len(values)
+            found[block] = memoryview(data[at - self.snapshot_bytes[block] : at])
+        return found
 
     def join(self, start: int, n: int, planes: Mapping[int, Bytes], snapshots: Mapping[int, bytes]) -> bytes:
         """The inverse of `split` and `snapshots`. Blocks that are not given are filled with zeros."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
 from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
-from meshd.inference.worker.copy_store import CopyStore, StateFormat, StateRows
+from meshd.inference.worker.copy_store import Bytes, CopyStore, StateFormat, StateRows
 from meshd.inference.worker.messages import EndCopy, Positions
 from meshd.inference.worker.sessions import Sessions, State
 from meshd.inference.worker.stage import Stage
@@ -56,8 +56,8 @@ class CopyingStage(Stage, StateFormat, Protocol):
 class RecurrentStage(Protocol):
     """What a `CopyingStage` with `Stage.checkpoints` offers too."""
 
-    def snapshots(self, state: Any) -> list[bytes]:
-        """The present recurrent state of each of the session's layers."""
+    def snapshots(self, state: Any, position: int) -> Sequence[Bytes]:
+        """The recurrent state of each of the session's layers, at a position that `reach` has given."""
         ...
 
     def reach(self, state: Any, end: int) -> int:
@@ -143,12 +143,16 @@ class WorkerCopies:
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
             raise NeedRows(0)
-        position = ask.position or found.state.have
+        stage, position = cast(RecurrentStage, self._stage), ask.position
         if position not in found.snapshots:
-            if position != found.state.have:
-                raise NeedRows(found.state.have)
+            position = stage.reach(found.state, min(position, found.final))
+        if ask.layer >= ask.part.end:
+            return Exported(position, b"", ask.layer)
+        if not position:
+            raise NeedRows(0)
+        if position not in found.snapshots:
             found.snapshots = dict(list(found.snapshots.items())[-1:])  # a hand-over may run beside the sender
-            found.snapshots[position] = cast(RecurrentStage, self._stage).snapshots(found.state)
+            found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
         made = self.store.export_snapshot(ask, position, found.snapshots[position])
         if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:

@@ -15,17 +15,18 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
-from meshd.links.codec import Position, pack, unpack_untrusted
+from meshd.links.codec import Position, unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
 RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
 _HASH_BYTES: Final = 32
+_ENCODER: Final = msgpack.Encoder()
 
 Bytes = bytes | memoryview
 
@@ -186,33 +187,36 @@ class CopyStore:
         rows = read(min(have, ask.end, ask.start + most))
         return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows))
 
-    def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[bytes]) -> Exported:
+    def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[Bytes]) -> Exported:
         """Encode the next piece of ``snapshots``, which are those of ``ask.layers``. It is empty if no layer is left."""
-        chosen, layer, size = [b""] * len(ask.part), max(ask.layer, ask.part.start), 0
+        chosen, layer, size = list[Bytes]([b""]) * len(ask.part), max(ask.layer, ask.part.start), 0
         while layer < ask.part.end:
             snapshot = snapshots[layer - ask.layers.start]
             if size and snapshot and size + len(snapshot) > ask.most_bytes:
                 break
             chosen[layer - ask.part.start], layer, size = snapshot, layer + 1, size + len(snapshot)
-        rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=chosen)
+        rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=cast(list[bytes], chosen))
         return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
 
     def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
-        body = pack(_Piece(self._model, session, layers, rows))
-        return hashlib.sha256(body).digest() + body
+        """Its hash, then the piece. Views are encoded as bytes are, so the values are copied only once."""
+        sealed = bytearray(_HASH_BYTES)
+        _ENCODER.encode_into(_Piece(self._model, session, layers, rows), sealed, _HASH_BYTES)
+        sealed[:_HASH_BYTES] = hashlib.sha256(memoryview(sealed)[_HASH_BYTES:]).digest()
+        return cast(bytes, sealed)
 
     def begin(self, ask: BeginCopy) -> int:
         """Make or reopen a copy; return the position from which it lacks rows."""
         copy = self._copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
-        base = self._copies.get(ask.base or ask.session, copy)
+        base, cut = self._copies.get(ask.base or ask.session, copy), ask.base == ask.session
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
-            if layer not in copy.planes or not copy.planes[layer].end:
+            if cut or layer not in copy.planes or not copy.planes[layer].end:
                 shared = base.planes.get(layer)
                 copy.planes[layer] = shared.up_to(ask.shared) if shared else _Column(width, ask.first, ask.first)
             if snapshot:
                 copy.recurrent.add(layer)
-        if ask.layers.end in base.logs and ask.layers.end not in copy.logs:
+        if ask.layers.end in base.logs and (cut or ask.layers.end not in copy.logs):
             copy.logs[ask.layers.end] = base.logs[ask.layers.end].up_to(ask.shared)
         copy.measure()
         if not self._make_room(0):

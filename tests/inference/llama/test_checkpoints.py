@@ -76,12 +76,44 @@ def test_checkpoints_outlast_company_compaction_and_a_new_pool(stage):
         np.testing.assert_array_equal(compute(stage, state, IDS[:204], schedule), truth)
 
 
+def test_a_history_that_differs_near_the_end_of_an_answer_goes_back_little(stage):
+    state = stage.state(ALL)
+    for end in range(70, 125):
+        compute(stage, state, IDS[:end], Schedule(70))
+    state.truncate(120)
+    assert state.have == 118
+
+
+@pytest.mark.parametrize("width", [1, 4])
+def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
+    """Three steps of ``width`` guesses are in flight behind each token, and any of the guesses is the first wrong one."""
+    prompt, end, random = 60, 140, np.random.default_rng(width)
+    (truth,) = stage.step(ALL, [Item(stage.state(ALL), 0, end + 13, end + 13, prompt, IDS[: end + 13])], logits=True)
+    state, at, redone, redo = stage.state(ALL), prompt, [], stage._redo
+    monkeypatch.setattr(stage, "_redo", lambda *given, **how: (redone.append(at), redo(*given, **how)))
+    compute(stage, state, IDS[:prompt], Schedule(prompt))
+    while at < end:
+        right = 1 + random.integers(3 * width + 1)
+        ids, got = np.r_[IDS[: at + right], IDS[500:520]], []
+        for start, stop in pairwise([at, *range(at + 1, at + 2 + 3 * width, width)]):
+            item = Item(state, start, stop - start, stop - start, prompt, ids[start:stop], final=at + 1)
+            got += stage.step(ALL, [item], logits=True)
+        np.testing.assert_array_equal(np.concatenate(got)[:right], truth[at : at + right])
+        at += right
+        twin = stage.state(ALL)  # as the prefix cache takes it
+        twin.copy_from(state, at)
+        assert twin.have == at
+        np.testing.assert_array_equal(compute(stage, twin, IDS[: at + 1], Schedule(prompt))[0], truth[at])
+    assert bool(redone) == (width > 1)
+    assert prompt in [each.position for each in state.checkpoints]
+
+
 class Reader:
     def __init__(self, sequences, prompt_len, end):
         self.checkpoints = []
         sequences.assign(self)
         for start in sorted({*range(0, end, 64), prompt_len}):
-            if checkpoint := checkpoint_for(start, prompt_len):
+            if checkpoint := checkpoint_for(self.checkpoints, start, prompt_len):
                 sequences.add(self, checkpoint)
 
     @property
