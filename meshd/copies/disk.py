@@ -2,6 +2,7 @@
 
 A file holds a *span*: some positions of a conversation, as the pieces of a copy. A conversation that goes on adds spans and
 rewrites none, which spares SD cards. Any span serves any request that begins with the same tokens, so spans need no links.
+The state of recurrent layers at one position is a span without positions.
 
     pieces, each after its length; the `Span` in msgpack; its length; its SHA-256
 
@@ -75,7 +76,7 @@ def scan(folder: Path) -> list[SpanFile]:
     known: dict[bytes, bytes] = {}
     for path in folder.iterdir() if folder.is_dir() else ():
         try:
-            found.append(file := _open_untrusted(path))
+            found.append(file := open_untrusted(path))
         except (OSError, BadFrame):
             remove([path])
         else:  # the spans of one conversation share their ids in memory
@@ -83,7 +84,8 @@ def scan(folder: Path) -> list[SpanFile]:
     return found
 
 
-def _open_untrusted(path: Path) -> SpanFile:
+def open_untrusted(path: Path) -> SpanFile:
+    """Read the description at the end of a file."""
     with path.open("rb") as file:
         file.seek(-_END.size, os.SEEK_END)
         size, digest = _END.unpack(_exactly(file, _END.size))
@@ -150,6 +152,21 @@ def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> l
         chain.append(max(further, key=lambda pair: pair[1]))
         have = chain[-1][1]
     return chain
+
+
+def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
+    """`chain_for` a model with recurrent layers: it ends with their latest state that the spans reach, or is empty."""
+    chain = chain_for(files, wanted, have)
+    most = min(chain[-1][1] if chain else 0, wanted.end - 1)  # the last row is computed, to draw a token
+    snapshots = (
+        file
+        for file in files
+        if have < file.span.start == file.span.end <= most and file.span.transcript.shared(wanted) >= file.span.end
+    )
+    if (last := max(snapshots, key=lambda file: file.span.end, default=None)) is None:
+        return []
+    starts = [have, *(end for _, end in chain)]
+    return [*(link for link, start in zip(chain, starts, strict=False) if start < last.span.end), (last, last.span.end)]
 
 
 def least_used(files: Sequence[SpanFile], most_bytes: int) -> list[SpanFile]:

@@ -2,7 +2,8 @@
 
 A conversation is saved when its answer has ended and the node is idle, and only as far as it is not there yet. It is loaded like
 a copy from a peer, so the engine checks every piece. A span serves only the model, arithmetic, mesh key and API key that it was
-computed with.
+computed with. Recurrent layers add their state at the end of what is saved, and once shortly before it, where another question
+after the same instructions may begin.
 
 The cache measures itself. It reads its first file back, and stops for that model if computing is not much slower.
 """
@@ -20,9 +21,10 @@ from typing import Final
 import trio
 
 from meshd.chain.steps import LOCAL_USER, tenant_key
-from meshd.chain.transcript import Transcript
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.copies import disk
 from meshd.copies.disk import Span, SpanFile, SpanWriter
+from meshd.copies.snapshots import export_snapshot, snapshot_position
 from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
 from meshd.vocabulary import MB, LayerRange, SessionId
@@ -35,6 +37,7 @@ GAIN: Final = 2.0  # loading must be so many times as fast as computing
 UNUSED_S: Final = 30 * 86400.0
 DAILY_WRITES: Final = 2  # times the cache's size
 PROPOSED_S: Final = 30.0  # of reading one prompt
+_QUESTION_TOKENS: Final = 256  # a question is taken to be no longer
 _DAY_S: Final = 86400.0
 _TIDY_S: Final = 2.0
 _STALL_S: Final = 5.0
@@ -121,12 +124,19 @@ class DiskCache:
             and file.span.layers.covers(layers or file.span.layers)
         ]
 
+    def _chain(
+        self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int = 0
+    ) -> list[tuple[SpanFile, int]]:
+        """The files to load, each with the position up to which it serves."""
+        find = disk.chain_to_snapshot if engine.info.snapshot_bytes else disk.chain_for
+        return find(self._files_of(engine, layers), wanted, have)
+
     # --- loading ------------------------------------------------------------------------------------------------------
 
     def places(self, engine: Engine, wanted: Transcript) -> dict[LayerRange, int]:
         """How many positions of ``wanted`` the disk has, by range."""
         ranges = {file.span.layers for file in self._files_of(engine)}
-        chains = {layers: disk.chain_for(self._files_of(engine, layers), wanted) for layers in ranges}
+        chains = {layers: self._chain(engine, layers, wanted) for layers in ranges}
         return {layers: chain[-1][1] for layers, chain in chains.items() if chain}
 
     async def load(
@@ -143,7 +153,7 @@ class DiskCache:
 
         ``restore`` takes it from the copy of a session towards a position, and returns how far it is.
         """
-        chain = disk.chain_for(self._files_of(engine, layers), wanted, have)
+        chain = self._chain(engine, layers, wanted, have)
         if not chain or chain[-1][1] - have < NEW_TOKENS // 4:
             return
         session, now = _session_of(engine), time.time()
@@ -151,12 +161,14 @@ class DiskCache:
             async with self._loading:
                 try:
                     for file, end in chain:
-                        await engine.begin_copy(BeginCopy(session, file.span.layers, first=file.span.start))
+                        # What the file before has beyond its use belongs to another conversation.
+                        await engine.begin_copy(BeginCopy(session, file.span.layers, file.span.start, session, have))
                         await self._read(engine, file, now, lambda: _go_on(stalled, alive))
-                        if await restore(session, end) >= end:
+                        have = end
+                        if engine.info.snapshot_bytes and file is not chain[-1][0]:
+                            continue  # positions serve only together with the recurrent state
+                        if await restore(session, end) >= end:  # else the next file has the rest of a block
                             engine.end_copy(session, keep=False)
-                        elif end < file.span.end:  # else a recurrent state follows in a later span
-                            break
                 finally:
                     engine.end_copy(session, keep=False)
 
@@ -178,11 +190,13 @@ class DiskCache:
         """A session with ``have`` positions has ended."""
         if have < LONG_TOKENS or unsaved.transcript.foreign:
             return
+        info = unsaved.engine.info
         if self._most_bytes:
             with contextlib.suppress(trio.WouldBlock):  # the node is busy, and a later turn brings it again
                 self._unsaved.send_nowait(unsaved)
-        elif (took_s := unsaved.transcript.prompt_len * _row_s(unsaved)) >= PROPOSED_S:
-            size_mb = -(-4 * have * unsaved.engine.info.spec.kv_bytes_per_token_layer * len(unsaved.layers) // MB)
+        elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= PROPOSED_S:
+            size_bytes = have * info.spec.kv_bytes_per_token_layer * len(unsaved.layers) + _snapshots_bytes(unsaved)
+            size_mb = -(-4 * size_bytes // MB)
             self._warnings["proposal"] = (
                 f"reading a prompt of {unsaved.transcript.prompt_len} tokens takes this device {took_s:.0f} s, also after"
                 f" every restart; `--cache-disk-mb {size_mb}` keeps four of them on the disk"
@@ -195,57 +209,87 @@ class DiskCache:
         while not unsaved.idle():
             await trio.sleep(_TIDY_S / 4)
             await self._tidy()
-        chain = disk.chain_for(self._files_of(engine, unsaved.layers), unsaved.transcript)
-        start = chain[-1][1] if chain else 0
-        if unsaved.transcript.end - start < NEW_TOKENS or not _may_keep(unsaved.transcript, self._keys()):
+        saved = _reach(self._chain(engine, unsaved.layers, unsaved.transcript))
+        if unsaved.transcript.end - saved < NEW_TOKENS or not _may_keep(unsaved.transcript, self._keys()):
             return
         try:
             with contextlib.suppress(MeshdError):  # the engine has given the state up, or is gone
-                await self._save(unsaved, start, await unsaved.reopen(session), [file for file, _ in chain])
+                await self._save(unsaved, saved, await unsaved.reopen(session))
         except OSError as error:
             self._warnings["write"] = f"nothing is added to the cache in {self._folder}: {error.strerror or error}"
         finally:
             engine.drop(session)
 
-    async def _save(self, unsaved: Unsaved, start: int, end: int, earlier: list[SpanFile]) -> None:
-        """Write spans until an answer needs the node."""
-        now, kind = time.time(), f"{self._arithmetic(unsaved.engine)} {unsaved.engine.info.spec.digest}"
+    async def _save(self, unsaved: Unsaved, saved: int, end: int) -> None:
+        """Write spans until an answer needs the node. The disk serves ``saved`` positions already."""
+        engine, layers, now = unsaved.engine, unsaved.layers, time.time()
+        kind = f"{self._arithmetic(engine)} {engine.info.spec.digest}"
+        earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
-        for file in earlier:
+        for file, _ in earlier:
             with contextlib.suppress(FileNotFoundError):  # it was erased, which the next load finds
                 await trio.to_thread.run_sync(file.touch, now, limiter=self._disk)
-        room_bytes = self._most_bytes - sum(
-            file.size_bytes for file in earlier
-        )  # its end must not displace its beginning
+        # Its end must not displace its beginning.
+        room_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
+        if room_bytes <= 0 and not earlier:
+            raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
+        start = _reach(earlier)
         while start < end and room_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
-            if self._written_bytes >= DAILY_WRITES * self._most_bytes:
-                raise OSError(f"{self._written_bytes // MB} MB were written within a day, which is its limit")
             file = await self._write(unsaved, start, end, min(SPAN_BYTES, room_bytes), now)
             start, room_bytes = file.span.end, room_bytes - file.size_bytes
-            self._written_bytes += file.size_bytes
-            self._files.append(file)
-            self._warnings.pop("write", None)
             if kind not in self._pays:
                 self._pays[kind] = await self._measure(unsaved, file)
             await self._tidy()
+        if engine.info.snapshot_bytes and self._pays.get(kind, True):
+            end = unsaved.transcript.schedule.floor(min(start, end), BLOCK_TOKENS)
+            last = await snapshot_position(engine, _session_of(engine), layers, end)
+            before = await snapshot_position(engine, _session_of(engine), layers, max(0, last - _QUESTION_TOKENS))
+            for position, gain in ((last, NEW_TOKENS), (before, LONG_TOKENS)):
+                if position - saved >= gain and unsaved.idle():
+                    await self._write_snapshot(unsaved, position, now)
 
     async def _write(self, unsaved: Unsaved, start: int, end: int, most_bytes: int, now: float) -> SpanFile:
         engine, layers, at = unsaved.engine, unsaved.layers, start
-        with await trio.to_thread.run_sync(SpanWriter, self._folder, limiter=self._disk) as writer:
-            while at < end and (at == start or writer.size_bytes + 2 * PIECE_BYTES <= most_bytes):
+        with await self._new_file() as writer:
+            while at < end:
                 made = await engine.export(Export(_session_of(engine), layers, layers, at, end, PIECE_BYTES))
                 await trio.to_thread.run_sync(writer.add, made.piece, limiter=self._disk)
                 at = made.end
-            facts = engine.info.spec.digest, self._arithmetic(engine), layers
-            span = Span(*facts, unsaved.transcript, start, at, writer.pieces)
-            return await trio.to_thread.run_sync(writer.finish, span, now, limiter=self._disk)
+                if writer.size_bytes + 2 * PIECE_BYTES > most_bytes:  # a file of whole blocks is loaded by itself
+                    end = min(end, at + -at % BLOCK_TOKENS)
+            return await self._finish(writer, unsaved, start, at, now)
+
+    async def _write_snapshot(self, unsaved: Unsaved, position: int, now: float) -> None:
+        engine, layers = unsaved.engine, unsaved.layers
+        with await self._new_file() as writer:
+
+            async def add(piece: bytes) -> None:
+                await trio.to_thread.run_sync(writer.add, piece, limiter=self._disk)
+
+            at = await export_snapshot(engine, _session_of(engine), layers, layers, add, position=position)
+            await self._finish(writer, unsaved, at, at, now)
+
+    async def _new_file(self) -> SpanWriter:
+        if self._written_bytes >= DAILY_WRITES * self._most_bytes:
+            raise OSError(f"{self._written_bytes // MB} MB were written within a day, which is its limit")
+        return await trio.to_thread.run_sync(SpanWriter, self._folder, limiter=self._disk)
+
+    async def _finish(self, writer: SpanWriter, unsaved: Unsaved, start: int, end: int, now: float) -> SpanFile:
+        facts = unsaved.engine.info.spec.digest, self._arithmetic(unsaved.engine), unsaved.layers
+        span = Span(*facts, unsaved.transcript, start, end, writer.pieces)
+        file = await trio.to_thread.run_sync(writer.finish, span, now, limiter=self._disk)
+        self._written_bytes += file.size_bytes
+        self._files.append(file)
+        self._warnings.pop("write", None)
+        return file
 
     async def _measure(self, unsaved: Unsaved, file: SpanFile) -> bool:
         """Whether reading this file is much quicker than computing it. If not, it is removed."""
         began = trio.current_time()
         await trio.to_thread.run_sync(lambda: sum(map(len, file.pieces())), limiter=self._disk)
-        reading_s, computing_s = trio.current_time() - began, (file.span.end - file.span.start) * _row_s(unsaved)
+        reading_s = trio.current_time() - began
+        computing_s = (file.span.end - file.span.start) * unsaved.engine.info.prompt_row_s(unsaved.layers)
         if reading_s * GAIN <= computing_s:
             return True
         name = unsaved.engine.info.spec.name
@@ -267,9 +311,13 @@ def _session_of(engine: Engine) -> SessionId:
     return SessionId(hashlib.sha256(f"disk {engine.info.spec.digest}".encode()).hexdigest()[:32])
 
 
-def _row_s(unsaved: Unsaved) -> float:
-    """What computing one position of a prompt takes."""
-    return unsaved.engine.info.layer_ms_64 * len(unsaved.layers) / 64_000
+def _reach(chain: list[tuple[SpanFile, int]]) -> int:
+    return chain[-1][1] if chain else 0
+
+
+def _snapshots_bytes(unsaved: Unsaved) -> int:
+    """The most that the recurrent states of one save take."""
+    return 2 * unsaved.engine.info.snapshot_bytes
 
 
 def _go_on(stalled: trio.CancelScope, alive: Callable[[], None]) -> None:

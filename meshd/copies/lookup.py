@@ -6,7 +6,8 @@ A hop looks in this order, and each source continues the one before:
 3. its disk (`disk_cache.py`);
 4. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
 
-A fetch measures itself: it goes on only while positions arrive faster than this engine computes them.
+A fetch measures itself: it goes on only while positions arrive faster than this engine computes them. Recurrent state follows
+the positions, and may use up the time that they have saved.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from meshd.copies.messages import MAX_PLACES, FetchState, Locate, Located, State
 from meshd.copies.pacing import RateLimit
 from meshd.copies.placement import StateAt, compatible, cover, holders
 from meshd.copies.settings import CopySettings
+from meshd.copies.snapshots import export_snapshot, snapshot_position
 from meshd.copies.standby import Standby
 from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError
@@ -74,13 +76,12 @@ class StateLookup:
         """Start a session with as much state as can be had. ``alive`` is called while a fetch makes progress."""
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._load(engine, opening, wanted, kept, alive)
-        row_s = engine.info.layer_ms_64 * len(opening.layers) / 64_000
-        fetches = engine.info.rewinds and self._reuses(wanted)  # a fetch brings no recurrent state
-        if not fetches or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
+        row_s = engine.info.prompt_row_s(opening.layers)
+        if not self._reuses(wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
             return kept
         alive()
         with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
-            return await self._fetch(engine, opening, wanted, kept=kept, row_s=row_s, alive=alive)
+            return await self._fetch(engine, opening, wanted, kept=kept, alive=alive)
         return kept
 
     def _reuses(self, wanted: Transcript) -> bool:
@@ -155,14 +156,7 @@ class StateLookup:
         return found
 
     async def _fetch(
-        self,
-        engine: Engine,
-        opening: Opening,
-        wanted: Transcript,
-        *,
-        kept: Kept,
-        row_s: float,
-        alive: Callable[[], None],
+        self, engine: Engine, opening: Opening, wanted: Transcript, *, kept: Kept, alive: Callable[[], None]
     ) -> Kept:
         directory, info, layers, now = self._roster.directory, engine.info, opening.layers, trio.current_time()
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
@@ -172,6 +166,7 @@ class StateLookup:
             if compatible(directory, member) and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
         }
+        row_s = info.prompt_row_s(layers)
         grace_s = GRACE * row_s * (wanted.end - kept.have)
         parts = cover(await self.locate(peers.values(), Locate(info.spec.digest, wanted), grace_s), layers)
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
@@ -182,29 +177,30 @@ class StateLookup:
             await engine.begin_copy(BeginCopy(session, layers, first=kept.have))
             for part, place in parts:
                 ask = FetchState(session, wanted, place.layers, part, kept.have, end)
-                end = await self._pull(engine, place.node, ask, row_s * len(part) / len(layers), alive)
+                end = await self._pull(engine, place.node, ask, alive)
                 if end <= kept.have:
                     return kept
-            self._counters["fetched_tokens"] += end - kept.have
             foreign = next(
                 (place.node for _, place in parts if peers[place.node].advert.offer.arith != info.arith), None
             )
-            return await self._restore(engine, _restoring(opening, wanted, session, kept.have, end), kept, foreign)
+            fetched = await self._restore(engine, _restoring(opening, wanted, session, kept.have, end), kept, foreign)
+            self._counters["fetched_tokens"] += fetched.have - kept.have
+            return fetched
         finally:
             engine.end_copy(session, keep=False)
 
-    async def _pull(
-        self, engine: Engine, node: NodeId, ask: FetchState, row_s: float, alive: Callable[[], None]
-    ) -> int:
+    async def _pull(self, engine: Engine, node: NodeId, ask: FetchState, alive: Callable[[], None]) -> int:
         """Store pieces while they come faster than computing; return how far they reach."""
+        row_s, recurrent = engine.info.prompt_row_s(ask.part), engine.info.snapshot_bytes > 0
         have, grace_s = ask.start, min(_STALL_S, max(WORTH_S, GRACE * row_s * (ask.end - ask.start)))
+        due = trio.current_time() + grace_s
         with trio.move_on_after(grace_s) as race, contextlib.suppress(MeshdError):
             stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
             try:
-                while have < ask.end and (message := await stream.receive()):
+                while (have < ask.end or recurrent) and (message := await stream.receive()):
                     piece = StorePiece(ask.session, ask.part, have, StatePiece.read_untrusted(message).piece)
                     have = await self._standby.store(engine, piece)
-                    race.deadline = min(race.deadline + (have - piece.start) * row_s, trio.current_time() + 2 * grace_s)
+                    race.deadline = min(due + (have - ask.start) * row_s, trio.current_time() + 2 * grace_s)
                     alive()
             finally:
                 stream.cancel()
@@ -230,23 +226,34 @@ class StateLookup:
         """Start a passing session from the state that is here, and send it."""
         if not self._serving.available_tokens or self._hops.entry_of(ask.session):
             raise Busy("too many fetches run here")
-        wanted, at, size = ask.transcript, ask.start, _PIECE_BYTES[0]
-        opening = wanted.opening(ask.session, ask.layers, 0)
+        opening = ask.transcript.opening(ask.session, ask.layers, 0)
         async with self._serving:
             try:
-                kept = await self._open_here(engine, opening, wanted, adopt=False)
-                kept = await self._load(engine, opening, wanted, kept, lambda: None)
-                while (
-                    at < min(kept.have, ask.end) and kept.foreign is None
-                ):  # the peer takes it for this node's arithmetic
-                    made = await engine.export(Export(ask.session, ask.layers, ask.part, at, ask.end, size))
-                    await trio.sleep_until(self._limit.book(len(made.piece), trio.current_time()))
-                    with trio.fail_after(_SEND_S):
-                        await stream.send(StatePiece(made.piece).message())
-                    self._counters["copy_sent_bytes"] += len(made.piece)
-                    at, size = made.end, int(min(2 * size, _PIECE_BYTES[1], self._limit.bytes_per_s))
+                kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
+                kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
+                if kept.foreign is None:  # the peer takes it for this node's arithmetic
+                    await self._send_state(engine, ask, min(kept.have, ask.end), stream)
             finally:
                 engine.drop(ask.session)
+
+    async def _send_state(self, engine: Engine, ask: FetchState, end: int, stream: Stream) -> None:
+        async def send(piece: bytes) -> None:
+            await trio.sleep_until(self._limit.book(len(piece), trio.current_time()))
+            with trio.fail_after(_SEND_S):
+                await stream.send(StatePiece(piece).message())
+            self._counters["copy_sent_bytes"] += len(piece)
+
+        at, size = ask.start, _PIECE_BYTES[0]
+        if engine.info.snapshot_bytes:
+            end = await snapshot_position(engine, ask.session, ask.layers, end)
+        while at < end:
+            made = await engine.export(Export(ask.session, ask.layers, ask.part, at, end, size))
+            await send(made.piece)
+            at, size = made.end, int(min(2 * size, _PIECE_BYTES[1], self._limit.bytes_per_s))
+        if engine.info.snapshot_bytes and ask.start < end:
+            await export_snapshot(
+                engine, ask.session, ask.layers, ask.part, send, position=end, most_bytes=lambda: size
+            )
 
 
 def _restoring(opening: Opening, wanted: Transcript, source: SessionId, start: int, end: int) -> Restore:

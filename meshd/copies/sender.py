@@ -30,6 +30,7 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
 from meshd.inference.engine import Engine, Export, Opening, Ran, Run
 from meshd.inference.served import ServedModel
+from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, Hop, NodeId
 
@@ -110,7 +111,7 @@ class CopySender:
     def behind(self) -> int:
         """The positions of running sessions that their standbys lack."""
         engine = self._served.engine
-        recurrent = engine is not None and not engine.info.rewinds
+        recurrent = engine is not None and engine.info.snapshot_bytes > 0
         return sum(
             max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
             for one in self._replicated.values()
@@ -203,7 +204,7 @@ class CopySender:
                     await self._advance(engine, one, standby, feed, end)
                     if feed.have < end:
                         one.due.set()
-        if not engine.info.rewinds and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
+        if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
             behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
             if behind > 0 and (one.hurried or one.spacing.due(behind, reading=one.reading)):
                 await self._send_snapshot(engine, one)
@@ -216,7 +217,7 @@ class CopySender:
         await trio.sleep(_NEXT_TURN_S)
         engine = self._served.engine
         goes_on = self._hops.entry_of(hop.session) or any(known.shared(other.transcript) >= end for other in self._hops)
-        if engine is None or not engine.info.rewinds or goes_on:
+        if engine is None or engine.info.snapshot_bytes or goes_on:
             return
         # As the prompt of a next turn, whose last token is never taken from the cache.
         ids, answers = known.ids[: 4 * end] + bytes(4), (*known.answers, (known.prompt_len, end))
@@ -244,7 +245,7 @@ class CopySender:
 
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
         """Bring all standbys to the recurrent state of one position."""
-        position, reading, one.hurried, one.spacing = 0, one.reading, False, SnapshotSpacing()
+        position, reading, one.hurried, one.spacing = MAX_POSITION, one.reading, False, SnapshotSpacing()
 
         async def put(standby: Hop, feed: _Feed, piece: bytes) -> None:
             await self._send_piece(one, standby, feed, piece, feed.have)
@@ -256,7 +257,8 @@ class CopySender:
                 async with path.turn:
                     position = await export_snapshot(
                         engine,
-                        one.hop,
+                        one.hop.session,
+                        one.hop.layers,
                         standby.layers,
                         partial(put, standby, feed),
                         position=position,
@@ -265,7 +267,7 @@ class CopySender:
                 while feed.have < position:
                     await self._advance(engine, one, standby, feed, position)
                 feed.snapshot_at = position
-        if position and not reading:
+        if not reading:
             one.spacing.passed_rows = max(0, one.hop.final - position)
 
     @contextmanager

@@ -141,8 +141,8 @@ class CopyService:
             holding.parts[hop.layers] = hop.reusable
 
     def _save(self, hop: HopSession) -> None:
-        engine = self._served.engine  # recurrent state is not written to the disk
-        if self._disk is not None and engine is not None and engine.info.rewinds and self._served.layout:
+        engine = self._served.engine
+        if self._disk is not None and engine is not None and self._served.layout:
             reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
             self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
 
@@ -186,9 +186,9 @@ class CopyService:
     async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
         offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final
         async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
-            if not old.info.rewinds:
+            if old.info.snapshot_bytes:
                 final = await export_snapshot(
-                    old, hop, part, lambda data: new.store(StorePiece(hop.session, part, 0, data))
+                    old, hop.session, hop.layers, part, lambda data: new.store(StorePiece(hop.session, part, 0, data))
                 )
             while (have := holding.parts[part]) < final:
                 made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))

@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.chain.hop import HopSession
+from meshd.errors import NeedRows
 from meshd.inference.engine import Engine, ExportSnapshot
-from meshd.vocabulary import MB, LayerRange
+from meshd.links.codec import MAX_POSITION
+from meshd.vocabulary import MB, LayerRange, SessionId
 
 SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # or one layer's state, if that is larger
 REPLAY_ROWS: Final = 104  # the aim is 128: the sender looks only every 16 steps, and transfers vary
@@ -37,18 +38,26 @@ class SnapshotSpacing:
 
 async def export_snapshot(
     engine: Engine,
-    hop: HopSession,
+    session: SessionId,
+    layers: LayerRange,
     part: LayerRange,
     put: Callable[[bytes], Awaitable[object]],
     *,
-    position: int = 0,
+    position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
 ) -> int:
-    """Hand each piece of the snapshot at ``position``, or of a new one, to ``put``. Returns the position. Raises NeedRows."""
+    """Hand each piece of the latest snapshot up to ``position`` to ``put``. Returns its position. Raises NeedRows."""
     layer = part.start
     while layer < part.end:
-        made = await engine.export(ExportSnapshot(hop.session, hop.layers, part, position, layer, most_bytes()))
+        made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes()))
+        if layer > part.start and made.end != position:
+            raise NeedRows(made.end)
         position, layer = made.end, made.next_layer
         if made.piece:
             await put(made.piece)
     return position
+
+
+async def snapshot_position(engine: Engine, session: SessionId, layers: LayerRange, end: int) -> int:
+    """The position of the latest snapshot up to ``end`` that a session can give, or 0. Raises NeedRows."""
+    return (await engine.export(ExportSnapshot(session, layers, layers, end, layers.end, 0))).end

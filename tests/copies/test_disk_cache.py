@@ -4,6 +4,7 @@ import contextlib
 import os
 import stat
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 import pytest
@@ -32,10 +33,10 @@ def small_spans(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0):
+async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False):
     """New nodes with the disks of the former ones."""
     async with open_room() as room, trio.open_nursery() as nursery:
-        room.copying, room.disks = CopySettings(), {}
+        room.copying, room.disks, room.recurrent = CopySettings(), {}, recurrent
         for number, layers in enumerate(ranges or [WHOLE], 1):
             room.disks[number] = DiskCache(folder / str(number), size, tenants=lambda: tenants, mesh=lambda: mesh)
             nursery.start_soon(room.disks[number].run)
@@ -59,13 +60,14 @@ def files(folder):
     return {path: path.stat().st_size for path in folder.glob("*/*")}
 
 
+@pytest.mark.parametrize("recurrent", [False, True])
 @pytest.mark.parametrize("ranges", [(WHOLE,), (FRONT, BACK)])
 @virtual
-async def test_a_prompt_is_read_once_whatever_is_restarted(tmp_path, ranges):
-    assert await cached(tmp_path, *ranges) == 0
+async def test_a_prompt_is_read_once_whatever_is_restarted(tmp_path, ranges, recurrent):
+    assert await cached(tmp_path, *ranges, recurrent=recurrent) == 0
     written = files(tmp_path)
     assert len(written) > len(ranges)
-    assert await cached(tmp_path, *ranges) >= KEPT
+    assert await cached(tmp_path, *ranges, recurrent=recurrent) >= KEPT
     assert files(tmp_path) == written
 
 
@@ -83,9 +85,23 @@ async def test_a_conversation_that_goes_on_or_parts_writes_only_what_is_new(tmp_
 
 
 @virtual
-async def test_a_node_fetches_from_a_peers_disk(tmp_path):
-    await cached(tmp_path)
-    assert await cached(tmp_path, WHOLE, WHOLE, request=replace(REQUEST, pinned=(node_id(2),))) >= KEPT
+async def test_recurrent_state_serves_a_later_turn_and_another_question(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.inference.hash_engine.stage.MOST_CHECKPOINTS", 64)  # it keeps only the latest ones
+    ask = partial(cached, tmp_path, recurrent=True)
+    await ask()
+    longer, other = (replace(REQUEST, prompt=(*PROMPT[:same], *Random(same).randbytes(600))) for same in (1000, 800))
+    assert await ask(request=longer) == KEPT
+    assert await ask(request=other) == KEPT - 256
+    for request in (longer, other, REQUEST):
+        assert await ask(request=request) >= len(request.prompt) - 64
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+@virtual
+async def test_a_node_fetches_from_a_peers_disk(tmp_path, recurrent):
+    await cached(tmp_path, recurrent=recurrent)
+    request = replace(REQUEST, pinned=(node_id(2),))
+    assert await cached(tmp_path, WHOLE, WHOLE, request=request, recurrent=recurrent) >= KEPT
 
 
 @pytest.mark.parametrize("seed", range(30))

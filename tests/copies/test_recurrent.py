@@ -1,0 +1,57 @@
+"""The state of recurrent layers reaches standbys, peers and a node's next engine. The model is the rehearsal's hybrid form."""
+
+import contextlib
+
+import pytest
+import trio
+
+from meshd.copies.settings import CopySettings
+from meshd.copies.snapshots import REPLAY_ROWS, SnapshotSpacing
+from meshd.inference.hash_engine import HashEngine, reference
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.room import LAYERS, open_room, spec
+from tests.copies.test_rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
+
+
+@contextlib.asynccontextmanager
+async def room_of(*ranges):
+    async with open_room() as room:
+        room.copying, room.recurrent = CopySettings(), True
+        for number, layers in [*enumerate(ranges, 1), (ENTRY, None)]:
+            await room.add(number, layers, step_ms=40.0)
+        yield room
+
+
+@pytest.mark.parametrize("later", [(WHOLE,), (FRONT, BACK)])
+@virtual
+async def test_a_second_turn_fetches_the_state_of_a_checkpoint(later):
+    async with room_of(FRONT, BACK) as room:
+        await room.ask(ENTRY, over(1, 2, max_tokens=30))
+        for number, layers in enumerate(later, 3):
+            await room.add(number, layers, step_ms=40.0)
+        out = await room.ask(ENTRY, over(*range(3, 3 + len(later)), prompt=SECOND_TURN, max_tokens=5))
+        assert (out.tokens, out.finished.cached_tokens) == (reference(SECOND_TURN, 5, LAYERS), 640)
+
+
+@virtual
+async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
+    async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:
+        node, rows = room.nodes[2], computed(room)
+
+        async def move():
+            new = HashEngine(spec(), LayerRange(4, 9), generation=2, recurrent=True)
+            await node.copies.hand_over(node.engine, new)
+            node.served.engine, node.layers, node.epoch = new, new.info.layers, 2
+            room.publish()
+            rows.clear()
+
+        assert await struck(room, over(1, 2), {40: lambda: nursery.start_soon(move)})
+        assert max(rows) <= 16
+
+
+@pytest.mark.parametrize("travel_rows", [0, 10, 30, 100, 400])
+def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_its_time(travel_rows):
+    spacing = SnapshotSpacing(63 * MB, passed_rows=travel_rows)
+    period = next(rows for rows in range(1000) if spacing.due(rows, reading=False))
+    assert travel_rows <= period / 2
+    assert period + travel_rows == max(REPLAY_ROWS, 3 * travel_rows)
