@@ -106,7 +106,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--flags", metavar="TEXT", help="flags of meshd start for all devices, in one word")
     add("--wheels", type=_path, metavar="DIR", help="install from these wheels, without the network")
     add("--engine", action=switch, help="with an engine (default: where it can be used)")
-    add("--gguf", action=switch, help="the engine is llama.cpp, not torch (default: by the model's name)")
+    add("--gguf", action=switch, help="the engine is llama.cpp, not torch (default: for a GGUF, and for a short name)")
     add("--system-site-packages", action=switch, help="use the device's own torch (Jetson) and the like")
     add("--python", metavar="PATH", help="the Python to use there (default: the first of at least 3.11)")
     add("--jump", metavar="HOST", help="reach the devices through this one (ssh -J)")

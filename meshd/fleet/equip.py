@@ -55,7 +55,7 @@ class RoomFacts:
     digest: str = ""
     held: list[list[int]] = field(default_factory=list)
     handed_out: int = 0
-    engine: str = ""  # torch, llama or hash
+    engine: str = ""  # torch, or one of `software.engines_of`
 
     def learn(self, seen: dict[str, Any]) -> None:
         """Update from a daemon's ``look`` response."""
@@ -65,7 +65,8 @@ class RoomFacts:
         if me["mesh"] not in self.seeds:
             self.seeds.append(me["mesh"])
         self.digest = seen["hive"]["digest"] or self.digest
-        self.engine = self.engine or me.get("engine") or engine_of(seen["hive"]["model"] or "")
+        if self.engine in ("", "either"):
+            self.engine = me.get("engine") or engine_of(seen["hive"]["model"] or "")
         self.held += [me["layers"]] if me["layers"] else []
         self.http = self.http or url_of(me)
 
@@ -251,7 +252,7 @@ class Equipping:
                 worker.doing(found["text"])
                 worker.ask("prepare", preparation=steps[found["name"]].json(), timeout_s=3900)
                 worker.did(found["text"])
-        self._installer.prepare(worker, self.plans[worker].wanted)
+        self.plans[worker].wanted = self._installer.prepare(worker, self.plans[worker].wanted)
 
     def _install(self, worker: Worker) -> None:
         plan, wanted = self.plans[worker], self.plans[worker].wanted

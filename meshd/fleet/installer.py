@@ -25,12 +25,16 @@ AGAIN: Final = "run this again to retry, or accept it with --no-engine"
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """What a device should have. ``missing``: what is still to install, or "". ``damage``: what broke in what it has."""
+    """What a device should have. ``missing``: what is still to install, or "". ``damage``: what broke in what it has.
+
+    With ``or_torch``, llama.cpp was only preferred.
+    """
 
     stamp: str
     extra: str
     missing: str
     damage: str
+    or_torch: bool = False
 
 
 class Installer:
@@ -47,7 +51,11 @@ class Installer:
         facts, has = worker.facts, worker.facts["environment"] or {}
         worker.doing("checking its software")
         engine = worker.device.options.engine
-        extra = extra_for(dataclasses.replace(self._wish, engine=engine), facts, room_engine=room_engine)
+        wish = dataclasses.replace(self._wish, engine=engine)
+        llama = not wish.offline or any(
+            wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._cargo.others
+        )
+        extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
         if extra and not has.get("engine"):  # half an engine from an interrupted run may be what fills the disk
             self._tidy(worker, DISK_MB[extra])
         if engine is None and (reason := obstacle(extra, facts)):
@@ -65,7 +73,7 @@ class Installer:
         missing = ENGINE_NAMES[extra] if extra and not has.get("engine") else ""
         if stamp != facts["stamp"] or damage:
             missing = f"meshd {stamp}{WITH[extra]}"
-        return Installation(stamp, extra, missing, damage)
+        return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
 
     def _shares_system(self, worker: Worker) -> bool:
         """Return whether the device's own packages are used. PyPI has few wheels for Android, so Termux's always are."""
@@ -85,8 +93,11 @@ class Installer:
                 f"its disk is full: {free} MB of disk are free, {needed_mb} are needed; free some and run this again"
             )
 
-    def prepare(self, worker: Worker, wanted: Installation) -> None:
-        """Send pip and llama.cpp, or have that compiled, if needed. Call this for all devices before any `build`."""
+    def prepare(self, worker: Worker, wanted: Installation) -> Installation:
+        """Send pip and llama.cpp, or have that compiled, and return what the device then gets.
+
+        Call this for all devices before any `build`.
+        """
         if wanted.missing and not worker.facts["pip"]:
             with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
                 with self._lock:
@@ -94,6 +105,13 @@ class Installer:
                 worker.ask("set_pip", payload=archive)
         if wanted.missing and self._brings_llama(wanted.extra):
             self._llama.prepare(worker)
+            try:
+                self._llama.wheel(worker)
+            except DeviceFailed as failed:
+                if wanted.or_torch and not obstacle("engine", worker.facts):
+                    worker.outcome.warnings.append(f"it gets torch: {failed}")
+                    return self.plan(worker, "torch")
+        return wanted
 
     def _brings_llama(self, extra: str) -> bool:
         """Return whether llama.cpp is sent by itself. With ``--wheels``, pip is offline and uses the supplied wheels."""

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from meshd.models.catalog import listed
+
 DISK_MB: Final = {"engine": 1600, "gguf": 450, "": 300}  # by pip extra, including the wheels
 CUDA_DISK_MB: Final = 12_000
 SPARE_DISK_MB: Final = 30  # for meshd alone, its state and its log
@@ -33,19 +35,27 @@ class Wish:
 
 
 def engines_of(models: str) -> set[str]:
-    """Return the engines that the names in ``--model`` show: ``hash``, ``llama``, or "" for a name that shows none."""
+    """Return the engines that the names in ``--model`` show: ``hash``, ``llama``, ``either`` for a short name, else ""."""
     names = map(str.strip, re.split(r",(?!\s*\w+=)", models))  # hash:30,layer_mb=5 is one name
-    return {"hash" if name.startswith("hash:") else "llama" if _GGUF_NAME.search(name) else "" for name in names}
+    return set(map(_engine_shown, names))
+
+
+def _engine_shown(name: str) -> str:
+    if name.startswith("hash:"):
+        return "hash"
+    return "llama" if _GGUF_NAME.search(name) else "either" if listed(name) else ""
 
 
 def engine_of(models: str) -> str:
-    """Return ``llama`` if any name shows a GGUF, ``hash`` if all are rehearsal models, else ""."""
-    engines = engines_of(models)
-    return "llama" if "llama" in engines else "" if "" in engines else "hash"
+    """Return the one of `engines_of` that decides."""
+    return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
-def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "") -> str:
-    """Return the pip extra for the requested engine, else for the model's, else "". The hash model needs none."""
+def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "", llama: bool = True) -> str:
+    """Return the pip extra for the requested engine, else for the model's, else "". The hash model needs none.
+
+    A short name follows the room. In a new room it means the GGUF, if ``llama`` can be had.
+    """
     configured = "".join(re.findall(r'^model = "(.*)"', facts["config"], re.MULTILINE))
     if wish.model and wish.model != configured:
         engine = engine_of(wish.model)
@@ -53,6 +63,8 @@ def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "") ->
         # The installed engine stays: --gguf or --no-gguf may have chosen it against the model's name.
         installed = {"gguf": "llama", "engine": "torch"}.get((facts["environment"] or {}).get("extra", ""))
         engine = installed or (engine_of(configured) if configured else room_engine)
+    if engine == "either":
+        engine = room_engine if room_engine in ("torch", "llama") else "llama" if llama else "torch"
     gguf = engine == "llama" if wish.gguf is None else wish.gguf
     wanted = (gguf or engine != "hash") if wish.engine is None else wish.engine
     return ("gguf" if gguf else "engine") if wanted else ""

@@ -47,7 +47,7 @@ class Upgrade:
             tell(worker, seen)
         wanted = self._wanted[worker] = self._installer.plan(worker, engine_of(worker.outcome.facts.get("model") or ""))
         if not self.wish.dry_run:
-            self._installer.prepare(worker, wanted)
+            self._wanted[worker] = self._installer.prepare(worker, wanted)
             return
         if wanted.missing:
             change = f"install {wanted.missing}" if has == wanted.stamp else f"upgrade {has} to {wanted.stamp}"

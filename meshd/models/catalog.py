@@ -1,12 +1,13 @@
-"""The models that have a short name. Each comes from its makers' repository on the hub, and needs no account. Pure."""
+"""The models that have a short name. Each comes from its makers' repository on the hub, and needs no account. Pure.
+
+It needs only the standard library, because `mass-equip` reads it where nothing is installed.
+"""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
 from typing import Final
-
-from meshd.vocabulary import stored_name
 
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
@@ -65,7 +66,8 @@ def hub_names(given: str) -> tuple[str, ...]:
 
 def name_to_pull(name: str) -> str:
     """What to pull for a model that may end in ``@dtype``. A short name keeps that ending, which selects its checkpoint."""
-    return name if listed(stored_name(name)) else stored_name(name)
+    stored = name.partition("@")[0]
+    return name if listed(stored) else stored
 
 
 def sizes_of(given: str) -> list[str]:

@@ -162,7 +162,7 @@ def test_a_pipe_is_reminded_of_a_long_step():
 
 
 def test_models_of_two_engines_need_a_choice():
-    words = ["--model", "smollm2-135m,org/x:Q4_K_M"]
+    words = ["--model", "smollm2-135m@bf16,org/x:Q4_K_M"]
     with pytest.raises(UsageError, match=r"torch and llama.cpp.*--gguf or --no-gguf"):
         arguments.parse(words)
     for choice in ("--gguf", "--no-gguf", "--no-engine"):

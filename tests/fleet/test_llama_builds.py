@@ -132,10 +132,12 @@ def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_
         (Wish(model="org/Name-GGUF"), None, False, "gguf"),
         (Wish(model="name-iq4_xs"), None, False, "gguf"),
         (Wish(model="org/name:F16", engine=False), None, False, ""),
-        (Wish(model="smollm2-135m"), {"extra": "gguf"}, True, "engine"),
+        (Wish(model="smollm2-135m"), None, False, "gguf"),
+        (Wish(model="smollm2-135m@bf16"), {"extra": "gguf"}, True, "engine"),
         (Wish(model="hash:30"), None, False, ""),
         (Wish(model="hash:30,layer_mb=5, hash:4"), None, False, ""),
-        (Wish(model="hash:4,smollm2-135m"), None, False, "engine"),
+        (Wish(model="hash:4,smollm2-135m"), None, False, "gguf"),
+        (Wish(model="smollm2-135m,org/name"), None, False, "engine"),
         (Wish(model="Qwen/Qwen3-0.6B,hash:4"), None, False, "engine"),
         (Wish(model="hash:30,layer_mb=5,org/name:Q4_K_M"), None, False, "gguf"),
         (Wish(), {"extra": "gguf"}, False, "gguf"),
@@ -146,6 +148,11 @@ def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_
 def test_the_engine_follows_the_model(wish, has, room, extra):
     facts = {"arch": "aarch64", "ram_mb": 4000, "termux": False, "config": "", "environment": has}
     assert extra_for(wish, facts, room_engine="llama" if room else "") == extra
+
+
+def test_a_short_name_means_torch_in_a_room_of_torch_and_where_there_is_no_llama_cpp():
+    wish, facts = Wish(model="qwen3-4b"), {"config": "", "environment": None}
+    assert extra_for(wish, facts, room_engine="torch") == extra_for(wish, facts, llama=False) == "engine"
 
 
 @pytest.mark.parametrize(("model", "extra"), [("org/name-gguf", "engine"), ("plain", "gguf")])
