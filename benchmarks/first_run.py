@@ -109,7 +109,7 @@ class Devices:
         return {"in_room_s": in_room_s, "replica_s": printed[-1][0], "installed_mb": self.installed_mb(host)}
 
     def installed_mb(self, host: int) -> int:
-        return int(self.shell(host, "du -sm /root/.local/share/meshd-env")[0][1].split()[0])
+        return int(self.shell(host, "du -sm /root/.local/share/meshd-envs")[0][1].split()[0])
 
 
 def with_archive(devices: Devices, recorder: Recorder) -> None:

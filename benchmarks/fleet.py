@@ -59,7 +59,7 @@ def torch(bench: Recorder, old: Path, new: Path) -> None:
         first.power_off()
         shutil.copytree(default_state_dir() / "models", first.disk / "upper/root/.local/share/meshd/models")
         first.boot()
-        model = ("--model", "smollm2-135m", "--flags=--no-mdns --offline")
+        model = ("--model", "smollm2-135m", "--no-gguf", "--flags=--no-mdns --offline")
         _row(bench, "equip with torch", lab.command(old, *lab.hosts, *model))
         _row(bench, "again with torch", lab.command(old))
         _row(bench, "upgrade with torch", lab.command(new, "upgrade"))
@@ -92,7 +92,8 @@ def life(bench: Recorder, old: Path, new: Path) -> None:
         _under_load(bench, lab, new, "rotate-key")
         _under_load(bench, lab, new, "restart")
         systems = [
-            lab.sh(host, "cat /etc/debian_version; .meshd/env/bin/python -V; meshd --version") for host in lab.hosts
+            lab.sh(host, "cat /etc/debian_version; .local/share/meshd-env/bin/python -V; meshd --version")
+            for host in lab.hosts
         ]
         _row(
             bench,
@@ -126,7 +127,7 @@ def repair(bench: Recorder, old: Path, _new: Path) -> None:
                     time.sleep(0.1)
                 killed.kill()
         assert any("not finished" in text for text in equip("half-finished"))
-        lab.sh(broken, "rm -r .meshd/env/lib/*/site-packages/trio; kill -9 $daemon")
+        lab.sh(broken, "rm -r $(dirname $(readlink /usr/local/bin/meshd))/../lib/*/site-packages/trio; kill -9 $daemon")
         lab.sh(full, "cat /dev/zero > filler 2>/dev/null; true")
         lab.sh(hung, "kill -STOP $daemon")
         told = equip("three faults", expect=1)
@@ -135,7 +136,11 @@ def repair(bench: Recorder, old: Path, _new: Path) -> None:
         equip("disk freed")
         began = time.monotonic()
         lab.sh(watched, f"kill -STOP $daemon; {WHOLE}")
-        bench.row(lane="watchdog", seconds=time.monotonic() - began, log=lab.sh(watched, "grep watchdog .meshd/log"))
+        bench.row(
+            lane="watchdog",
+            seconds=time.monotonic() - began,
+            log=lab.sh(watched, "grep watchdog .local/share/meshd/service/log"),
+        )
 
 
 RUNS = {each.__name__: each for each in (life, repair, times, silent, torch)}

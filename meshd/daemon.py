@@ -68,9 +68,8 @@ Signalled = Callable[[], Awaitable[None]]
 NextRun = tuple[Config, NodeId | None]  # its settings, and the identity that was given up to a clone
 
 
-def start(argv: Sequence[str]) -> int:
-    """``meshd start``: run until stopped and return the exit status."""
-    config = load(argv)
+def start(argv: Sequence[str], config: Config) -> int:
+    """``meshd start``: run until stopped and return the exit status. ``config`` is what ``argv`` gives."""
     system.prepare_daemon()
     told = logging.StreamHandler(sys.stderr)
     told.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node

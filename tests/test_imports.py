@@ -83,7 +83,8 @@ ALLOWED = {
     "sharing": {"links", "inference", "models"} | SEAMS,
     "system": set(),
     "autostart": set(),
-    "fleet": {"install", "identity", "inference"},
+    "fleet": {"install", "identity", "inference", "models"},
+    "upgrade": {"links", "identity", "inference", "install", "config"} | SEAMS,
 }
 # The shell of a package does its I/O, and may also import these.
 SHELLS = {"service", "memory"}

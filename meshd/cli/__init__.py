@@ -69,15 +69,32 @@ def _make_outputs() -> None:
 
 def _command(argv: list[str]) -> int:
     if argv[:1] == ["start"]:
-        # The daemon must not carry typer and rich (tests/test_imports.py), so this branch comes before them.
-        from meshd.daemon import start
-
-        return start(argv[1:])
+        return _start(argv[1:])  # the daemon must not carry typer and rich (tests/test_imports.py)
     from meshd.cli.app import run_app
 
     status = run_app(argv)
     sys.stdout.flush()  # raise write errors here, not at interpreter exit
     return status
+
+
+def _start(flags: list[str]) -> int:
+    from meshd import config, system
+    from meshd.identity.state_folder import naming_the_folder
+    from meshd.install import overlay
+    from meshd.install.bootstrap import InstallFailed
+
+    settings = config.load(flags)
+    try:
+        with naming_the_folder(settings.state):
+            place = overlay.for_node(settings.state, adds_engines=settings.install_engine is not False)
+    except InstallFailed as error:  # it can do without, and says so when it lacks an engine
+        tell(f"warning: {error}")
+    else:
+        if place is not None:
+            system.execute([str(overlay.python_of(place)), "-P", "-m", "meshd", "start", *flags])
+    from meshd.daemon import start
+
+    return start(flags, settings)
 
 
 def _output_is_lost() -> bool:

@@ -81,14 +81,14 @@ def reported() -> Iterator[None]:
 
 def uninstall(state: StateDir = None) -> None:
     """Stop this device's node and remove meshd. Models and keys stay in the state folder."""
-    from meshd.install.removal import own_environment, remove
+    from meshd.install.removal import remove, require_own
 
     folder = state_dir(state)
     with reported():
-        place = own_environment()
+        require_own()
         _refuse_a_service(state)
         background.stop(folder)
-        removed = remove(place)
+        removed = remove()
     typer.echo(f"removed {', '.join(map(str, removed))}")
     if folder.exists():
         typer.echo(f"models and keys stay; to delete them too: rm -r {shlex.quote(str(folder))}")

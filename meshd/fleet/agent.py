@@ -9,23 +9,24 @@ from __future__ import annotations
 import functools
 import json
 import shlex
-from importlib import resources
 from typing import Any, Final
 
 from meshd.fleet.device.main import MARK
+from meshd.install import bundle
 
 MAX_LINE: Final = 32 << 20  # of a response
 
 # In dependency order.
 _SHARED: Final = (
     "user_text errors identity.state_folder inference.llama_engine.location install.bootstrap install.shell install.archives"
-    " install.source_build install.services.boot_files install.services.service install.services.script"
-    " install.services.systemd"
+    " install.source_build install.removal install.bundle"
 )
-_DEVICE: Final = "places service logs launcher pip unpack outbox library environments facts preparing room main"
+_SERVICES: Final = "watchdog keepalive boot_files service script systemd"
+_DEVICE: Final = "places service logs pip unpack outbox library environments facts preparing room main"
 MODULES: Final = (
-    *(f"meshd.{name}" for name in _SHARED.split()),
-    *(f"meshd.fleet.device.{name}" for name in _DEVICE.split()),
+    *_SHARED.split(),
+    *(f"install.services.{name}" for name in _SERVICES.split()),
+    *(f"fleet.device.{name}" for name in _DEVICE.split()),
 )
 _PYTHONS: Final = ("python3", "python3.14", "python3.13", "python3.12", "python3.11")
 _READ: Final = "import sys; stdin = sys.stdin.buffer; exec(stdin.read(int(stdin.readline())))"
@@ -47,7 +48,7 @@ def remote_command(python: str | None = None) -> str:
 @functools.cache
 def program() -> bytes:
     """Encode the program for stdin."""
-    source = _program().encode()
+    source = bundle.program(MODULES, 'sys.modules["meshd.fleet.device.main"].main()').encode()
     return b"%d\n" % len(source) + source
 
 
@@ -63,24 +64,3 @@ def answer_in(output: str) -> dict[str, Any] | None:
             document = json.loads(line.removeprefix(MARK))
             return document if isinstance(document, dict) else None
     return None
-
-
-def _program() -> str:
-    """Bundle the modules into one program, with stub packages so that their imports work unchanged."""
-    sources = [("meshd.system", (resources.files("meshd.system") / "posix.py").read_text(encoding="utf-8"))]
-    for name in MODULES:
-        package, _, module = name.rpartition(".")
-        sources.append((name, (resources.files(package) / f"{module}.py").read_text(encoding="utf-8")))
-    packages = sorted({name.rsplit(".", cut)[0] for name in MODULES for cut in range(1, name.count(".") + 1)})
-    return f"""\
-import sys, types
-for name in {packages!r}:
-    sys.modules[name] = types.ModuleType(name)
-    sys.modules[name].__path__ = []
-for name, source in {sources!r}:
-    module = sys.modules[name] = types.ModuleType(name)
-    package, _, short = name.rpartition(".")
-    setattr(sys.modules[package], short, module)
-    exec(compile(source, name, "exec"), module.__dict__)
-sys.modules["meshd.fleet.device.main"].main()
-"""

@@ -7,6 +7,7 @@ ensurepip, which Debian packages apart. It runs under Python 3.8 too, to look fo
 from __future__ import annotations
 
 import argparse
+import contextlib
 import csv
 import hashlib
 import http.client
@@ -40,6 +41,7 @@ RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
 
 _MAX_DOWNLOAD: Final = 1 << 24
 _WINDOWS: Final = os.name == "nt"
+_LN: Final = shutil.which("ln") or "/bin/ln"
 _NO_INDEX: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
 
 
@@ -205,21 +207,96 @@ def _download(url: str) -> bytes:
         raise InstallFailed(f"pip cannot be fetched from {urlsplit(url).hostname} ({reason}); {cure}") from None
 
 
-# --- the environment and the command ----------------------------------------------------------------------------------
+# --- environments -----------------------------------------------------------------------------------------------------
+# An installation is a link, such as ``meshd-env``, into the folder of the same name with an s. A new environment is built there
+# beside the one in use, and one rename switches to it. So a failed upgrade changes nothing, and a running node keeps its files.
 
 
 def environment() -> Path:
-    """Return the folder of the installation. It lies beside the state folder, so either can be deleted alone."""
+    """Return the link of the installation. It lies beside the state folder, so either can be deleted alone."""
     data = os.environ.get("LOCALAPPDATA" if _WINDOWS else "XDG_DATA_HOME")
-    return Path(data or Path.home() / ".local" / "share") / "meshd-env"
+    equipped = Path.home() / ".meshd" / "env"  # by earlier versions of mass-equip
+    return equipped if not data and equipped.is_symlink() else Path(data or Path.home() / ".local/share") / "meshd-env"
+
+
+def environments(link: Path) -> Path:
+    """Return the folder into which a link points."""
+    return link.with_name(f"{link.name}s")
+
+
+def lasting(program: Path) -> Path:
+    """Return the path of an environment's program that also holds after an upgrade."""
+    folder = program.parent.parent.parent
+    link = folder.parent / folder.name[:-1]
+    return program_in(link, program.stem) if folder.name.endswith("envs") and link.exists() else program
+
+
+def program_in(folder: Path, name: str) -> Path:
+    """Return the path of a program in an environment."""
+    return folder / (f"Scripts/{name}.exe" if _WINDOWS else f"bin/{name}")
 
 
 def _program(name: str) -> Path:
-    return environment() / (f"Scripts/{name}.exe" if _WINDOWS else f"bin/{name}")
+    return program_in(environment(), name)
+
+
+def new_place(link: Path) -> Path:
+    """Return a free place for an environment."""
+    return environments(link) / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(2).hex()}"
+
+
+def switch(link: Path, place: Path) -> None:
+    """Point a link at ``place``, and delete the environments that are older than the one that it leaves. Raises OSError."""
+    before, fresh = set_aside(link), link.with_name(f".{link.name}.new")
+    if sys.platform == "win32":  # a symbolic link needs a privilege there, and a junction cannot be replaced
+        import _winapi  # noqa: PLC0415
+
+        if os.path.lexists(link):
+            link.rmdir()
+        _winapi.CreateJunction(str(place), str(link))
+    else:
+        fresh.unlink(missing_ok=True)
+        fresh.symlink_to(place)
+        fresh.replace(link)
+    delete_others(link, place.name, before.name)
+
+
+def set_aside(link: Path) -> Path:
+    """Return where a link points. Earlier installers made the environment itself there, which now moves among the others."""
+    if link.is_dir() and link.resolve() == link.parent.resolve() / link.name:
+        environments(link).mkdir(exist_ok=True)
+        link.rename(moved := new_place(link))
+        return moved
+    return link.resolve()
+
+
+def delete_others(link: Path, *kept: str) -> None:
+    """Delete environments. One that a process runs from stays, because a node starts its workers from there."""
+    running = b""
+    for words in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            running += words.read_bytes()
+    for other in environments(link).glob("*"):
+        if other.name not in kept and os.fsencode(f"{other}/") not in running:
+            shutil.rmtree(other, ignore_errors=True)
+
+
+def share_packages(source: Path, place: Path) -> None:
+    """Hard-link every package but meshd into a new environment. That takes no space and keeps their bytecode."""
+
+    def link(old: str, new: str) -> None:
+        try:
+            os.link(old, new)
+        except (OSError, AttributeError):  # Android has no hard links
+            shutil.copy2(old, new)
+
+    for site in sites(source):
+        if (own := place / site.relative_to(source)).exists():  # not for another version of Python
+            ours = shutil.ignore_patterns("meshd", "meshd-*")
+            shutil.copytree(site, own, symlinks=True, ignore=ours, copy_function=link, dirs_exist_ok=True)
 
 
 def _suitable_python() -> str:
-    # The base: this may be the Python of the environment that is about to be cleared.
     for name in (os.path.realpath(sys.executable), *(f"python3.{minor}" for minor in range(15, 10, -1))):
         if output_of(name, "-Ic", "import sys, venv; assert sys.version_info >= (3, 11)") is not None:
             return name
@@ -249,8 +326,7 @@ def is_whole(folder: Path) -> bool:
 
     Without its ``pyvenv.cfg``, its Python is the system's. And pip does not notice that a package has lost files.
     """
-    python = folder / ("Scripts/python.exe" if _WINDOWS else "bin/python")
-    if output_of(python, "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
+    if output_of(program_in(folder, "python"), "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
         return False
     try:
         for package in (each for site in sites(folder) for each in site.glob("*.dist-info")):
@@ -280,64 +356,77 @@ def hold_engines(folder: Path, *, held: bool) -> None:
             marker.unlink(missing_ok=True)
 
 
-def discarded() -> Path:
-    """Return the name that the environment has while it is being deleted."""
-    return environment().with_name("meshd-env.removed")
-
-
 def install(source: str) -> Path:
     """Install meshd without an engine from a folder, a wheel or a wheel's URL. Return its program."""
-    python = _program("python")
     if sys.maxsize < 1 << 32:
         note(
             f"this is a 32-bit system ({architecture()}): it has no torch, no ready llama.cpp and no JSON schemas, and pip may"
             " have to compile; a 64-bit system is the better choice where the device can run one"
         )
-    shutil.rmtree(discarded(), ignore_errors=True)
-    if not is_whole(environment()):
-        if environment().exists():
-            note(f"{environment()} is incomplete; making it anew")
-        make_environment(environment(), shared=is_termux())  # there cryptography and numpy come from pkg
-    again = any(any(site.glob("meshd-*.dist-info")) for site in sites(environment()))
-    ensure_pip(python)
     remote = "://" in source
     source = source if remote else str(Path(source).absolute())  # pip would look up a bare name on PyPI
     direct = {}
     if remote:  # a proxy for the internet does not reach the node that invites
         exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY", "")
         direct["no_proxy"] = f"{exempt},{urlsplit(source).hostname}".lstrip(",")
-    pip_install(python, f"meshd in {environment()}", [source], **direct)
-    if again and ".whl" in source:  # pip keeps another build of the same version
-        pip_install(python, "this build of it", ["--force-reinstall", "--no-deps", source], **direct)
+    link, place = environment(), new_place(environment())
+    try:
+        make_environment(place, shared=is_termux())  # there cryptography and numpy come from pkg
+        if is_whole(link):
+            share_packages(link, place)
+        elif link.exists():
+            note(f"{link} is incomplete; making it anew")
+        ensure_pip(program_in(place, "python"))
+        pip_install(program_in(place, "python"), f"meshd in {link}", [source], **direct)
+    except BaseException:
+        shutil.rmtree(place, ignore_errors=True)
+        raise
+    switch(link, place)
     return _program("meshd")
 
 
-def command_folder(on_path: Sequence[Path]) -> Path:
-    """Return the folder for the command, preferably one that the running shell searches."""
-    if chosen := os.environ.get("XDG_BIN_HOME"):
-        return Path(chosen)
+# --- the commands -----------------------------------------------------------------------------------------------------
+
+
+def command_folders(*, for_all: bool = False) -> list[Path]:
+    """Return the folders for commands. The first is the best: one that the running shell searches, if it can be written."""
     own = Path.home() / ".local" / "bin"
     system = Path(os.environ.get("PREFIX", "/usr/local")) / "bin"  # Termux sets PREFIX
-    return system if own not in on_path and system in on_path and os.access(system, os.W_OK) else own
-
-
-def expose(program: Path) -> str:
-    """Put ``program`` on the PATH under its name. Return what the user must know to call it, or ""."""
     on_path = [Path(folder) for folder in os.get_exec_path()]
-    command = command_folder(on_path) / program.name
-    command.parent.mkdir(parents=True, exist_ok=True)
+    shared = for_all or is_termux() or (own not in on_path and system in on_path and os.access(system, os.W_OK))
+    chosen = [Path(named)] if (named := os.environ.get("XDG_BIN_HOME")) else []
+    return [*chosen, *([system, own] if shared else [own, system]), *on_path]
+
+
+def links_to(link: Path) -> list[Path]:
+    """Return the commands that lead into an installation."""
+    folders = dict.fromkeys(folder.resolve() for folder in command_folders())
+    commands = (folder / name for folder in folders for name in ("meshd", "mass-equip"))
+    return [each for each in commands if os.path.islink(each) and each.readlink().is_relative_to(link)]  # noqa: PTH114  never raises
+
+
+def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) -> str:
+    """Put ``program`` on the PATH of this user or ``for_all``, with the words ``sudo`` if need be. It replaces no other.
+
+    Return what the user must know to call it, or "".
+    """
+    command = command_folders(for_all=for_all)[0] / program.name
+    with contextlib.suppress(OSError):  # reported below
+        command.parent.mkdir(parents=True, exist_ok=True)
     if _WINDOWS:  # symbolic links need a privilege there
         shutil.copy(program, command)
-    elif command.exists() and not command.is_symlink():
+    elif command.exists() and command.resolve() != program.resolve():
         return f"{command} is another installation and stays; this one is {program}"
-    else:
-        command.unlink(missing_ok=True)
-        command.symlink_to(program)
-    if command.parent not in on_path:
+    elif output_of(*(() if os.access(command.parent, os.W_OK) else sudo), _LN, "-sf", program, command) is None:
+        return f"{command} cannot be written; this installation is {program}"
+    if command.parent not in map(Path, os.get_exec_path()):
         add = f'$env:Path = "{command.parent};$env:Path"' if _WINDOWS else f'export PATH="{command.parent}:$PATH"'
         return f"{command.parent} is not on your PATH yet; run: {add}"
     first = Path(shutil.which(program.name) or command)
     return "" if first.samefile(command) else f"{first} comes first on your PATH; this installation is {command}"
+
+
+# --- the installer ----------------------------------------------------------------------------------------------------
 
 
 def _able_to_join() -> Path | None:

@@ -21,6 +21,7 @@ from typing import Final
 
 from meshd import system
 from meshd.config import Config
+from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
 from meshd.install import archives, llama, offer, wheel
@@ -71,19 +72,17 @@ class Added:
 
 def why_not_by_itself() -> str:
     """Return why a node may not add an engine to this installation unasked, or ""."""
-    folder = location.engines_folder()
     if sys.prefix == sys.base_prefix:
         return "meshd is not in an environment of its own"
-    if (folder / HELD).exists():
+    if any(os.path.exists(folder / HELD) for folder in location.engines_folders()):  # noqa: PTH110 - never raises
         return "meshd was installed without an engine"
-    return "" if os.access(folder.parent, os.W_OK) else f"this node may not write to {sys.prefix}"
+    writable = os.access(location.engines_folder().parent, os.W_OK)
+    return "" if writable else f"this node may not write to {sys.prefix}"
 
 
 def is_being_added() -> bool:
     """Return whether a process is installing an engine, which may then look whole before it is."""
-    with contextlib.suppress(OSError), (location.engines_folder() / "lock").open("rb") as lock:
-        return not system.try_lock(lock.fileno(), shared=True)
-    return False
+    return any(map(holder_of, location.engines_folders()))
 
 
 @contextlib.contextmanager

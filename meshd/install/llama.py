@@ -40,7 +40,7 @@ _PYTHON: Final = Path(sys.executable)
 
 def downloads() -> Downloads:
     """Return this device's archives. The one in use is kept for neighbours."""
-    return Downloads(location.engines_folder() / "archives")
+    return Downloads(location.unpacked_folder().with_name("archives"))
 
 
 def unpacked() -> Archive | None:

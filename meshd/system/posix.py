@@ -12,7 +12,7 @@ import resource
 import signal
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -24,6 +24,7 @@ __all__ = [
     "STOP_SIGNALS",
     "ask_to_stop",
     "descendants",
+    "execute",
     "flush",
     "is_admin",
     "is_private",
@@ -200,6 +201,11 @@ def prepare_daemon() -> None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
+
+
+def execute(command: Sequence[str]) -> NoReturn:
+    """Replace this process by another program."""
+    os.execv(command[0], list(command))  # noqa: S606
 
 
 def restart(after_s: int) -> NoReturn:

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from ctypes import wintypes
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -29,6 +29,7 @@ __all__ = [
     "STOP_SIGNALS",
     "ask_to_stop",
     "descendants",
+    "execute",
     "flush",
     "is_admin",
     "is_private",
@@ -253,6 +254,12 @@ def prepare_daemon() -> None:
             signal.raise_signal(signal.SIGTERM)
 
     threading.Thread(target=relay, name="stop-event", daemon=True).start()
+
+
+def execute(command: Sequence[str]) -> NoReturn:
+    """There is no exec, so this process stays until its successor ends."""
+    signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches the successor by itself
+    sys.exit(subprocess.call(command))  # noqa: S603
 
 
 def restart(after_s: int) -> NoReturn:

@@ -84,7 +84,7 @@ def test_a_system_unit_needs_root_and_runs_as_who_called_sudo(
     for line in ("User=nobody", "ProtectSystem=strict", "CapabilityBoundingSet=", "WantedBy=multi-user.target"):
         assert line in text.splitlines()
     writable = [line for line in text.splitlines() if line.startswith("ReadWritePaths")]
-    assert writable == [f'ReadWritePaths="{tmp_path / "s"}"', f'ReadWritePaths="-{sys.prefix}"']
+    assert writable == [f'ReadWritePaths="{tmp_path / "s"}"']
 
 
 @pytest.mark.parametrize("systemd", [True, False])
@@ -119,7 +119,6 @@ def test_the_example_unit_is_what_is_installed() -> None:
         Path("/home/meshd/.local/share/meshd"),
         user="meshd",
         author=AUTHOR,
-        engines=Path("/home/meshd/.venv"),
     )
     assert example == made
 
@@ -168,11 +167,11 @@ def test_a_cron_that_may_not_know_reboot_is_pointed_out(
     assert run(arguments) == 0
     for said, script in (
         (capsys.readouterr().err, tmp_path / "service/run"),
-        (device.boot_warning(), tmp_path / "home/.meshd/run"),
+        (device.boot_warning(), tmp_path / "home/.local/share/meshd/service/run"),
     ):
         assert "BusyBox's cron ignore @reboot: install cronie" in said
         assert str(script) in said
 
 
 def test_the_program_is_the_one_of_this_environment() -> None:
-    assert choose(per_user=True, state=None).paths.program == Path(sys.executable).with_name("meshd")
+    assert choose(per_user=True, state=None).program == Path(sys.executable).with_name("meshd")

@@ -48,9 +48,9 @@ def test_a_phone_gets_a_boot_script_and_a_link_and_loses_them(phone, tmp_path):
     assert phone.ask("link")["link"] == str(link)
     assert (tmp_path / ".termux/boot/meshd").exists()
     phone.ask("remove", purge=True)
-    assert list(tmp_path.rglob("*meshd")) == []
+    assert list(tmp_path.rglob("*meshd*")) == []
     link.write_text("another program")
-    assert "is taken" in phone.ask("link")["warning"]
+    assert "another installation" in phone.ask("link")["warning"]
     phone.ask("remove", purge=True)
     assert link.read_text() == "another program"
 

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.install.services.boot_files import cron_table, run_script, unit, without_cron_line
+from meshd.install.services import keepalive
+from meshd.install.services.boot_files import cron_table, unit, without_cron_line
+from meshd.install.services.script import BareScript
 
 HOME = Path("/home/pi/.meshd")
 
@@ -57,14 +59,13 @@ def test_a_crontab_keeps_what_was_in_it(before: str) -> None:
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
     """`run` with a daemon that notes its pid and lives until it is told to stop."""
-    (tmp_path / "run").write_text(run_script(tmp_path, tmp_path / "meshd", tmp_path / "state"))
+    BareScript(tmp_path, "pi", True, tmp_path / "meshd", "a test").register()
     (tmp_path / "meshd").write_text(
         f'#!/bin/sh\necho $$ >> {tmp_path}/pids\ntrap "exit 0" TERM\n[ ! -f {tmp_path}/usage ] || exit 2\n'
         "while :; do sleep 0.05; done\n"
     )
-    (tmp_path / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
-    for name in ("run", "meshd", "python"):
-        (tmp_path / name).chmod(0o755)
+    (tmp_path / "meshd").chmod(0o755)
+    (tmp_path / "python3").symlink_to(os.path.realpath(sys.executable))  # which has no meshd
     return tmp_path
 
 
@@ -81,42 +82,50 @@ def until(condition: Callable[[], object]) -> None:
 
 
 def test_a_daemon_that_dies_is_started_again_and_one_that_is_told_to_stop_is_not(home: Path) -> None:
-    supervisor = subprocess.Popen([home / "run"])
+    supervisor = subprocess.Popen([home / "service/run"])
     until(lambda: len(pids(home)) == 1)
-    second = subprocess.run([home / "run"], timeout=60, check=False)  # a second supervisor has nothing to do
+    second = subprocess.run([home / "service/run"], timeout=60, check=False)  # a second supervisor has nothing to do
     assert second.returncode == 0
     os.kill(pids(home)[0], signal.SIGKILL)
     until(lambda: len(pids(home)) == 2)
     supervisor.terminate()
     assert supervisor.wait(timeout=60) == 0
     assert not Path(f"/proc/{pids(home)[1]}").exists()
-    assert not (home / "run.pid").exists()
+    assert keepalive.pid_of(home) is None
     assert len(pids(home)) == 2
 
 
 def test_wrong_usage_is_not_tried_again(home: Path) -> None:
     (home / "usage").touch()
-    assert subprocess.run([home / "run"], timeout=60, check=False).returncode == 0
+    assert subprocess.run([home / "service/run"], timeout=60, check=False).returncode == 0
     assert len(pids(home)) == 1
 
 
 def test_the_log_of_a_daemon_that_never_ends_is_kept_short(home: Path) -> None:
-    script = run_script(home, home / "meshd", home / "state", look_s=0.1)
-    (home / "run").write_text(script)
     daemon = (home / "meshd").read_text()
-    (home / "meshd").write_text(daemon.replace("while :", "head -c 10000001 /dev/zero; echo on\nwhile :"))
-    supervisor = subprocess.Popen([home / "run"])
-    log = home / "log"
-    until(lambda: (home / "log.1").exists() and log.stat().st_size < 10_000_000)
+    (home / "meshd").write_text(daemon.replace("while :", "head -c 10000001 /dev/zero; echo; echo on\nwhile :"))
+    supervisor = subprocess.Popen([home / "service/run"])
+    log = home / "service/log"
+    until(lambda: log.with_suffix(".1").exists() and log.read_bytes() == b"on\n")
     assert len(pids(home)) == 1
     supervisor.terminate()
     assert supervisor.wait(timeout=60) == 0
-    assert (log.stat().st_size, (home / "log.1").stat().st_size) == (0, 10_000_004)
+    assert log.with_suffix(".1").stat().st_size == 10_000_002
 
 
-def test_a_daemon_that_hangs_is_replaced(home: Path) -> None:
+def test_the_script_of_an_earlier_version_is_found_and_stopped(home: Path) -> None:
+    (home / "service/run").write_text(f"#!/bin/sh\necho $$ > {home}/service/run.pid\nread line\n")
+    service = BareScript(home, "pi", True, home / "meshd", "a test")
+    with subprocess.Popen([home / "service/run"], stdin=subprocess.PIPE) as earlier:
+        until(lambda: service.pid() == earlier.pid)
+        service.register()
+        service.stop()
+        assert earlier.wait(timeout=60) == -signal.SIGTERM
+
+
+def test_a_daemon_that_hangs_is_replaced(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The daemon feeds the watchdog for longer than its interval, then freezes."""
-    (home / "run").write_text(run_script(home, home / "meshd", home / "state", watchdog_s=1))
+    monkeypatch.setattr(keepalive, "WATCHDOG_S", 1)
     (home / "meshd").write_text(f"""#!{sys.executable}
 import os, signal, time
 from meshd.node.systemd import Notifier
@@ -130,12 +139,8 @@ with Notifier() as notifier:
 print("freezing", flush=True)
 os.kill(os.getpid(), signal.SIGSTOP)
 """)
-    with subprocess.Popen([home / "run"]) as supervisor:
-        try:
-            until(lambda: len(pids(home)) == 2)
-        finally:
-            supervisor.terminate()
+    keepalive.supervise([str(home / "meshd")], home / "log", lambda: len(pids(home)) == 2)
     freezing, killed, ended, *_ = (home / "log").read_text().splitlines()
     assert freezing == "freezing"
     assert killed.endswith(f" ERROR watchdog: meshd (pid {pids(home)[0]}) hangs; killing it")
-    assert ended.endswith(" ERROR meshd ended with status 137")
+    assert ended.endswith(" ERROR meshd ended with status -9")

@@ -24,6 +24,7 @@ from meshd.fleet.rolling import REDUNDANCY_S, alone_with
 from meshd.fleet.rotate import barred_id, rings
 from meshd.fleet.wheels import ROOT, Cargo, build, fits, supplied
 from meshd.fleet.work import has_place
+from meshd.install.services import keepalive
 
 ONE, TWO, THREE = Device("one"), Device("two"), Device("three")
 ID = "0123456789abcdef" * 2
@@ -252,8 +253,9 @@ def imported_by(name: str) -> set[str]:
 
 def test_the_installer_and_the_agent_need_nothing_that_is_not_sent() -> None:
     assert imported_by("meshd.install.bootstrap") == set()
-    for index, name in enumerate(agent.MODULES):
-        assert imported_by(name) <= {"meshd.system", *agent.MODULES[:index]}, name
+    for modules in ([f"meshd.{name}" for name in each] for each in (agent.MODULES, keepalive.MODULES)):
+        for index, name in enumerate(modules):
+            assert imported_by(name) <= {"meshd.system", *modules[:index]}, name
 
 
 def test_the_administrator_needs_nothing_installed() -> None:

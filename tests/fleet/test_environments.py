@@ -14,8 +14,13 @@ from typing import Any
 
 import pytest
 
-from meshd.fleet.device import environments, places, service
-from meshd.install.bootstrap import InstallFailed
+from meshd.fleet.device import environments, places
+from meshd.install.bootstrap import InstallFailed, environment
+
+
+@pytest.fixture(autouse=True)
+def _only_home_decides(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
 
 
 def test_a_python_whose_tarfile_knows_no_filters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -50,7 +55,6 @@ def test_the_environment_that_a_daemon_runs_in_stays(monkeypatch: pytest.MonkeyP
     environments.switch("1-a")
     words = [sys.executable, "-c", "input()", f"{places.environments()}/1-a/bin/meshd"]
     with subprocess.Popen(words, stdin=subprocess.PIPE) as daemon:
-        monkeypatch.setattr(service, "running", lambda: daemon.pid)
         for stamp in ("1-b", "1-c"):
             places.write_whole(places.environments() / stamp / environments.COMPLETE, "{}")
             environments.switch(stamp)
@@ -131,7 +135,7 @@ def test_a_bundle_is_installed_shared_and_verified(monkeypatch: pytest.MonkeyPat
         environments.build(request | more, io.BytesIO(sent.getvalue()))
         environments.switch(stamp)
         assert (subprocess.check_output([places.meshd()]), environments.damage()) == (b"ran\n", "")
-        return next(places.environment().resolve().glob("lib/*/site-packages/dep.py"))
+        return next(environment().resolve().glob("lib/*/site-packages/dep.py"))
 
     first, second = build("1-a", list(contents)), build("1-b", ["meshd.whl"], reuse=True)
     assert first.samefile(second)

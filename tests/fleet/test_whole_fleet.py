@@ -72,8 +72,8 @@ def test_a_second_run_changes_nothing(town: Town, first_run: dict[str, Any]) -> 
 def test_one_more_equip_heals_each_device_and_says_so(town: Town, first_run: dict[str, Any]) -> None:
     broken, dead, well = town.hosts[:3]
     untouched = [town.daemon(broken), town.daemon(well)]
-    broken.run(["sh", "-c", "rm /root/.meshd/env/lib/*/site-packages/meshd/cli/app.py"])
-    dead.run(["sh", "-c", f"kill -9 $(cat /root/.meshd/run.pid) {town.daemon(dead)}"])
+    broken.run(["sh", "-c", "rm /root/.local/share/meshd-env/lib/*/site-packages/meshd/cli/app.py"])
+    dead.run(["sh", "-c", f"kill -9 $(cat /root/.local/share/meshd/service/lock) {town.daemon(dead)}"])
     done = town.command(broken, dead, well)
     assert [item["changes"][-1:] for item in done["devices"]] == [
         ["healed: reinstalled meshd, because meshd/cli/app.py is missing or damaged"],
@@ -173,7 +173,7 @@ def test_a_removed_device_keeps_nothing_but_its_identity(town: Town, first_run: 
     gone = town.hosts[2]
     town.command("remove", gone)
     assert town.daemon(gone) == 0
-    assert not (gone.home / ".meshd").exists()
+    assert not [*gone.home.glob(".meshd"), *gone.home.glob(".local/share/meshd-env*")]
     assert not (gone.home / ".local/share/meshd/mesh.key").exists()
     assert (gone.home / ".local/share/meshd/node.key").exists()
     assert "meshd" not in gone.run(["crontab", "-l"]).stdout

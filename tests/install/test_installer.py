@@ -64,16 +64,15 @@ def test_modules_are_compiled_once_whatever_the_variables_say(tmp_path, monkeypa
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the paths are those of POSIX")
 @pytest.mark.parametrize("lost", ["", "pyvenv.cfg", "lib/*/site-packages/a.py", "lib/*/site-packages/*/RECORD"])
-def test_a_half_removed_environment_is_made_anew_before_pip_runs(lost, tmp_path, monkeypatch):
+def test_the_environment_of_an_earlier_installer_is_taken_over_unless_it_is_half_removed(lost, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    place, prefixes = bootstrap.environment(), []
-    venv.create(place, symlinks=True)
-    (site,) = place.glob("lib/*/site-packages")
+    link, prefixes = bootstrap.environment(), []
+    venv.create(link, symlinks=True)
+    (site,) = link.glob("lib/*/site-packages")
     (site / "a-1.dist-info").mkdir()
     (site / "a-1.dist-info/RECORD").write_text("a.py,sha256=x,0\n__pycache__/a.pyc,,\n")
     (site / "a.py").touch()
-    bootstrap.discarded().mkdir()
-    for path in list(place.glob(lost)) if lost else []:
+    for path in list(link.glob(lost)) if lost else []:
         path.unlink()
     monkeypatch.setattr(bootstrap, "ensure_pip", lambda _python: None)
     prefix = "import sys; print(sys.prefix)"
@@ -81,9 +80,24 @@ def test_a_half_removed_environment_is_made_anew_before_pip_runs(lost, tmp_path,
         bootstrap, "pip_install", lambda python, *_: prefixes.append(bootstrap.output_of(python, "-Ic", prefix))
     )
     bootstrap.install(".")
-    assert prefixes == [str(place)]
+    assert prefixes == [str(link.readlink())]
     assert (site / "a-1.dist-info").exists() == (not lost)
-    assert not bootstrap.discarded().exists()
+    assert bootstrap.lasting(link.readlink() / "bin/meshd") == link / "bin/meshd"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="mass-equip does not run on Windows")
+def test_a_failed_upgrade_leaves_the_installation_of_an_earlier_mass_equip_as_it_is(tmp_path, monkeypatch):
+    def failing(_python):
+        raise InstallFailed("no index")
+
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (place := tmp_path / ".meshd/envs/0.1.0-a").mkdir(parents=True)
+    (tmp_path / ".meshd/env").symlink_to(place)
+    monkeypatch.setattr(bootstrap, "ensure_pip", failing)
+    with pytest.raises(InstallFailed, match="no index"):
+        bootstrap.install(".")
+    assert [bootstrap.environment().readlink()] == list(place.parent.iterdir()) == [place]
 
 
 def test_llama_cpp_is_pinned_to_one_version_everywhere():

@@ -21,6 +21,7 @@ def home(tmp_path, monkeypatch):
     (environment() / "bin/meshd").touch()
     (tmp_path / "bin/meshd").symlink_to(environment() / "bin/meshd")
     (tmp_path / "bin/mass-equip").symlink_to(sys.executable)
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(sys, "prefix", str(environment()))
     monkeypatch.setattr(install, "choose", lambda **_: SimpleNamespace(file=tmp_path / "service"))
     return tmp_path

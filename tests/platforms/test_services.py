@@ -155,11 +155,10 @@ def test_termux_boot_starts_the_script(manager, tmp_path, monkeypatch, capsys):
     assert not hook.exists()
 
 
-@pytest.mark.parametrize("module", ["meshd.autostart.keepalive", "meshd.fleet.device.watchdog"])
-def test_services_of_earlier_versions_find_their_programs(module):
-    ended = subprocess.run([sys.executable, "-m", module], capture_output=True, text=True, check=False)
-    assert f"{Path('install/services', module.rpartition('.')[2])}.py" in ended.stderr
-    assert "sys.argv[1]" in ended.stderr
+@pytest.mark.parametrize(("module", "lack"), [("autostart.keepalive", "'state'"), ("fleet.device.watchdog", "argv[1]")])
+def test_services_of_earlier_versions_find_their_programs(module, lack):
+    ended = subprocess.run([sys.executable, "-m", f"meshd.{module}"], capture_output=True, text=True, check=False)
+    assert lack in ended.stderr
 
 
 def test_a_node_that_is_started_over_ssh_points_to_the_service_where_a_logout_harms_it():
@@ -170,21 +169,24 @@ def test_a_node_that_is_started_over_ssh_points_to_the_service_where_a_logout_ha
 
 def test_the_supervisor_rotates_the_log_and_gives_up_on_a_wrong_setting(tmp_path, monkeypatch):
     monkeypatch.setattr(keepalive, "_PAUSE_S", 0)
-    monkeypatch.setattr(keepalive, "_LOG_BYTES", 3)
+    monkeypatch.setattr(keepalive, "_LOG_BYTES", 100)
+    monkeypatch.setattr(keepalive, "_watch", lambda *_: None)
     code = """
 import os, sys
-if not os.path.exists(sys.argv[1]): sys.exit("crash")
+if not os.path.exists(sys.argv[1]): sys.exit("crash" * 20)
 print("wrong setting")
 sys.exit(2)"""
     log = tmp_path / "log"
     keepalive.supervise([sys.executable, "-c", code, str(log)], log, lambda: False)
-    assert (log.with_name("log.1").read_text(), log.read_text()) == ("crash\n", "wrong setting\n")
+    assert log.with_name("log.1").read_text() == "crash" * 20 + "\n"
+    assert [line.split()[-1] for line in log.read_text().splitlines()] == ["1", "setting", "2"]
 
 
 def test_the_supervisor_kills_a_daemon_that_does_not_stop(tmp_path, monkeypatch):
     monkeypatch.setattr(keepalive, "STOP_S", 0.1)
     monkeypatch.setattr(system, "ask_to_stop", lambda _: None)
+    monkeypatch.setattr(keepalive, "_watch", lambda *_: None)
     log = tmp_path / "log"
     code = "import os, time; print(os.getpid(), flush=True); time.sleep(60); print('survived')"
     keepalive.supervise([sys.executable, "-c", code], log, log.exists)
-    until(lambda: not system.is_running(int(log.read_text())), "it is gone")
+    until(lambda: not system.is_running(int(log.read_text().split()[0])), "it is gone")

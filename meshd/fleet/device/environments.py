@@ -1,4 +1,4 @@
-"""meshd's virtual environments: built beside the active one, then activated by one rename.
+"""The environments that mass-equip builds in the installation (`meshd.install.bootstrap`).
 
 An environment is named by its contents (its stamp), so no wheel is installed twice. The previous one is kept for rollback. Each
 is built in its final location, because its scripts embed that path. `COMPLETE` is written last.
@@ -33,7 +33,7 @@ _TRIALS = {
 
 def current() -> str:
     """The stamp in use, "" for none."""
-    link = places.environment()
+    link = bootstrap.environment()
     return link.readlink().name if link.is_symlink() and described(link.readlink().name) is not None else ""
 
 
@@ -52,11 +52,12 @@ def _document(path: Path) -> dict[str, Any] | None:
 def damage() -> str:
     """Return what is wrong with the environment in use; "" if nothing is, or if there is none."""
     if not current():
-        return "its environment is incomplete" if places.environment().is_symlink() else ""
-    if changed := _changed_file(places.environment()):
+        link = bootstrap.environment()  # the installer's has no stamp
+        return "its environment is incomplete" if link.is_symlink() and not bootstrap.is_whole(link) else ""
+    if changed := _changed_file(bootstrap.environment()):
         return f"{changed.rpartition('site-packages/')[2]} is missing or damaged"
     try:
-        _version(places.environment())
+        _version(bootstrap.environment())
     except (InstallFailed, OSError) as error:
         return str(error)
     return ""
@@ -122,7 +123,7 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
     places.receive(wheels, carried)
     warning = ""
     if request.get("reuse"):
-        _share_packages(places.environment(), place)
+        bootstrap.share_packages(bootstrap.environment(), place)
         unpack.install(place, [carried / request["wheel"]])
     else:
         if extra:
@@ -138,22 +139,6 @@ def _install(place: Path, request: dict[str, Any], wheels: IO[bytes], *, anew: b
     places.write_whole(place / COMPLETE, json.dumps(about))
     _compile_later(place)
     return about
-
-
-def _share_packages(source: Path, place: Path) -> None:
-    """Hard-link every package but meshd into a new environment. That takes no space and keeps their bytecode."""
-
-    def link(old: str, new: str) -> None:
-        try:
-            os.link(old, new)
-        except (OSError, AttributeError):  # Android has no hard links
-            shutil.copy2(old, new)
-
-    for site in bootstrap.sites(source):
-        ours = shutil.ignore_patterns("meshd", "meshd-*")
-        shutil.copytree(
-            site, place / site.relative_to(source), symlinks=True, ignore=ours, copy_function=link, dirs_exist_ok=True
-        )
 
 
 def _with_engine(place: Path, carried: Path, request: dict[str, Any]) -> str:
@@ -197,12 +182,7 @@ def _compile_later(place: Path) -> None:
 def switch(stamp: str) -> str:
     """Activate an environment for the next start and return the previous stamp. Older environments are deleted."""
     before = current()
-    link = places.environment()
-    fresh = link.with_name(".env.new")
-    fresh.unlink(missing_ok=True)
-    fresh.symlink_to(places.environments() / stamp)
-    fresh.replace(link)
-    _delete_others(stamp, before)
+    bootstrap.switch(bootstrap.environment(), places.environments() / stamp)
     return before
 
 
@@ -212,13 +192,4 @@ def tidy() -> None:
     shutil.rmtree(places.outbox(), ignore_errors=True)
     if places.environments().exists():
         with _locked():
-            _delete_others(current())
-
-
-def _delete_others(*kept: str) -> None:
-    """A running daemon's environment stays too, because it spawns its workers from there."""
-    running = service.running()
-    words = read(Path(f"/proc/{running}/cmdline")) if running is not None else ""
-    for other in places.environments().iterdir():
-        if other.name not in kept and f"/{other.name}/" not in words:
-            shutil.rmtree(other, ignore_errors=True)
+            bootstrap.delete_others(link := bootstrap.environment(), link.resolve().name)

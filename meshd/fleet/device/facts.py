@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from meshd import user_text
-from meshd.fleet.device import environments, launcher, pip, places, service
+from meshd.fleet.device import environments, pip, places, service
 from meshd.install import archives, source_build
-from meshd.install.bootstrap import architecture, is_termux
+from meshd.install.bootstrap import architecture, environment, is_termux, links_to
 from meshd.install.shell import privilege, read, run
 
 MB = 1 << 20
@@ -51,7 +51,7 @@ def facts() -> dict[str, Any]:
         "environment": environments.described(stamp),
         "key": key_hash(places.read_edited(places.state() / "mesh.key")),
         "read_key": "".join(re.findall("mesh-read-[0-9a-f]{40}", places.read_edited(places.state() / "read.key"))[:1]),
-        "on_path": launcher.is_installed(),
+        "on_path": bool(links()),
         "identity": _hash(read(places.state() / "node.key")),
         "macs": _macs(),
         "config": places.read_edited(places.state() / "meshd.toml"),
@@ -65,9 +65,14 @@ def facts() -> dict[str, Any]:
     }
 
 
+def links() -> list[Path]:
+    """Return the links that put the command meshd on the PATH."""
+    return [link for link in links_to(environment()) if link.name == "meshd"]
+
+
 def disk_free_mb() -> int:
     """Return the free space where meshd is installed."""
-    return shutil.disk_usage(_existing(places.home())).free // MB
+    return shutil.disk_usage(_existing(places.environments())).free // MB
 
 
 def key_lines(text: str) -> list[str]:

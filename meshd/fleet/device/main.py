@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 from meshd.fleet.device import (
     environments,
     facts,
-    launcher,
     library,
     logs,
     outbox,
@@ -29,8 +28,9 @@ from meshd.fleet.device import (
     room,
     service,
 )
+from meshd.install import bootstrap, removal
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.shell import must, read, run, run_script
+from meshd.install.shell import must, privilege, read, run, run_script
 
 MARK = "meshd-answer:"
 Request = dict[str, Any]
@@ -96,6 +96,15 @@ def _switch(request: Request) -> dict[str, Any]:
     return {"before": environments.switch(request["stamp"])}
 
 
+def _link(_request: Request) -> dict[str, Any]:
+    """Put meshd on the PATH. A login shell may find it even where ssh's PATH lacks its folder."""
+    sudo = ["sudo", "-n"] if privilege() == "sudo" else []
+    advice = bootstrap.expose(places.meshd(), for_all=privilege() != "user", sudo=sudo)
+    link = next(map(str, facts.links()), "")
+    found = run([os.environ.get("SHELL", "sh"), "-l", "-c", "command -v meshd"], timeout_s=10).text
+    return {"link": link, "warning": "" if link and link in found else advice}
+
+
 def _set_key(request: Request) -> dict[str, Any]:
     if not request["name"]:  # a rotation waits for the running daemon to reload the key
         places.write_whole(places.untold(), "")
@@ -138,7 +147,7 @@ def _check_config(request: Request) -> dict[str, Any]:
     trial = places.state() / "meshd.toml.new"
     places.write_whole(trial, request["text"])
     check = "import sys; from meshd.config import load; load(['--config', sys.argv[1]])"
-    judged = run([places.environment() / "bin/python", "-P", "-c", check, trial])
+    judged = run([places.meshd().with_name("python"), "-P", "-c", check, trial])
     trial.unlink()
     if judged.code:
         cause = judged.last_line.rpartition("UsageError: ")[2].removeprefix(f"{trial}: ")
@@ -226,7 +235,7 @@ def _remove(request: Request) -> dict[str, Any]:
     service.uninstall()
     for name in ("mesh.key", "read.key", "meshd.toml"):  # delete the room's key even if a later step fails
         (places.state() / name).unlink(missing_ok=True)
-    launcher.uninstall()
+    removal.remove()
     undone = preparing.undo_all()
     shutil.rmtree(places.home(), ignore_errors=True)
     if request["purge"]:
@@ -242,7 +251,7 @@ _TABLE: dict[str, Callable[[Request], dict[str, Any]]] = {
     "take": outbox.take,
     "verify": lambda _request: {"damage": environments.damage()},
     "tidy": _tidy,
-    "link": lambda _request: launcher.install(),
+    "link": _link,
     "api_key": _api_key,
     "set_read_key": _set_read_key,
     "switch": _switch,

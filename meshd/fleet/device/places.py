@@ -12,12 +12,14 @@ from typing import IO
 
 from meshd import user_text
 from meshd.identity import state_folder
+from meshd.install import bootstrap
 from meshd.install.bootstrap import InstallFailed
+from meshd.install.services.keepalive import folder_of
 from meshd.install.shell import read
 
 
 def home() -> Path:
-    """The installation folder. The node's identity does not depend on it."""
+    """The folder of what only mass-equip needs."""
     return Path.home() / ".meshd"
 
 
@@ -28,19 +30,14 @@ def state() -> Path:
     return Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "meshd"
 
 
-def environment() -> Path:
-    """The Python environment in use: a link into `environments`, so that a switch is one rename."""
-    return home() / "env"
-
-
 def environments() -> Path:
     """The folder of all built environments."""
-    return home() / "envs"
+    return bootstrap.environments(bootstrap.environment())
 
 
 def meshd() -> Path:
     """The installed program."""
-    return environment() / "bin/meshd"
+    return bootstrap.environment() / "bin/meshd"
 
 
 def undo() -> Path:
@@ -59,8 +56,8 @@ def untold() -> Path:
 
 
 def log() -> Path:
-    """The daemon's log file on systems without systemd."""
-    return home() / "log"
+    """The daemon's log file on systems without systemd. Earlier versions kept it in `home`."""
+    return next(filter(Path.exists, [own := folder_of(state()) / "log", home() / "log"]), own)
 
 
 def write_whole(path: Path, text: str, mode: int = 0o600) -> None:

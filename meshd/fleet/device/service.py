@@ -12,7 +12,7 @@ import shutil
 from meshd import system
 from meshd.fleet.device import places
 from meshd.install.bootstrap import is_termux
-from meshd.install.services import script, service, systemd
+from meshd.install.services import keepalive, script, service, systemd
 from meshd.install.shell import kill_tree, privilege, run
 
 
@@ -25,8 +25,7 @@ def chosen() -> service.FileService:
         privilege() != "user" or run(["systemctl", "--user", "show-environment"], timeout_s=10).code == 0
     ):
         manager = systemd.SystemdUnit
-    paths = service.ServicePaths(places.meshd(), places.home(), "mass-equip", places.environments())
-    return manager(places.state(), getpass.getuser(), privilege() == "user", paths)
+    return manager(places.state(), getpass.getuser(), privilege() == "user", places.meshd(), "mass-equip")
 
 
 def kind() -> str:
@@ -63,9 +62,9 @@ def stop(*, hung: bool = False) -> None:
     """Stop the daemon and its supervisor, and wait for both. A ``hung`` daemon gets no time to drain. Raises InstallFailed."""
     if hung and (pid := running()) is not None:
         kill_tree(pid)
-    boot = chosen()
-    boot.stop()  # first: it would restart a daemon that is stopped directly
-    script.BareScript(boot.state, boot.owner, per_user=True, paths=boot.paths).stop()  # from before systemd
+    chosen().stop()  # first: it would restart a daemon that is stopped directly
+    # From before systemd, or from an earlier version:
+    service.stop(lambda: keepalive.pid_of(places.state()) or script.earlier_supervisor(places.home()))
     service.stop(running)
 
 

@@ -1,6 +1,9 @@
-"""Services that were installed by earlier versions run the watchdog under this name."""
+"""The boot scripts of earlier versions start their watchdog as ``python -m meshd.fleet.device.watchdog SOCKET PID SECONDS``."""
 
-import runpy
+import sys
+from pathlib import Path
+
+from meshd.install.services.watchdog import watch
 
 if __name__ == "__main__":
-    runpy.run_module("meshd.install.services.watchdog", run_name="__main__")
+    watch(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), print)

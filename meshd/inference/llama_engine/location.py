@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import site
+import sys
 import sysconfig
 from pathlib import Path
 from typing import Final
@@ -22,14 +23,24 @@ def engines_folder() -> Path:
     return (user if Path(__file__).is_relative_to(user) else Path(sysconfig.get_path("purelib"))) / FOLDER
 
 
+def engines_folders() -> list[Path]:
+    """Return `engines_folder`, and then that of the installation below an overlay (`meshd.install.overlay`)."""
+    return [engines_folder(), *(Path(path, FOLDER) for path in sys.path if path.endswith("site-packages"))]
+
+
 def unfinished_mark(package: str) -> Path:
     """Return the file that exists while an engine's package is being added, and after that was cut short."""
-    return engines_folder() / f"unfinished-{package}"
+    return _found(f"unfinished-{package}")
 
 
 def unpacked_folder() -> Path:
     """Return the folder of an unpacked archive."""
-    return engines_folder() / UNPACKED
+    return _found(UNPACKED)
+
+
+def _found(name: str) -> Path:
+    paths = [folder / name for folder in engines_folders()]
+    return next(filter(os.path.exists, paths), paths[0])
 
 
 def compiled_folder() -> Path | None:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from meshd.config import default_state_dir
-from meshd.install.bootstrap import is_termux
+from meshd.install.bootstrap import is_termux, lasting
 from meshd.install.services import systemd
 from meshd.install.services.launchd import LaunchdJob
 from meshd.install.services.script import CronJob, TermuxBoot
-from meshd.install.services.service import Service, ServicePaths, folder_of
+from meshd.install.services.service import Service
 from meshd.install.services.task_scheduler import ScheduledTask
 
 AUTHOR: Final = "meshd service install"
@@ -24,15 +24,12 @@ def choose(*, per_user: bool, state: Path | None) -> Service:
     """Return this device's service, installed or not."""
     owner = getpass.getuser() if per_user else os.environ.get("SUDO_USER") or getpass.getuser()
     folder = (state or _state_of(owner)).absolute()
-    engines = Path(sys.prefix) if sys.prefix != sys.base_prefix else None
-    paths = ServicePaths(Path(sys.executable).with_name("meshd"), folder_of(folder), AUTHOR, engines)
-    if platform.system() == "Windows":
-        return ScheduledTask(folder, owner, per_user, paths)
-    if platform.system() == "Darwin":
-        return LaunchdJob(folder, owner, per_user, paths)
-    if is_termux() or not systemd.has_systemd():
-        return (TermuxBoot if is_termux() else CronJob)(folder, owner, True, paths)
-    return systemd.SystemdUnit(folder, owner, per_user, paths)
+    manager: type[Service] = systemd.SystemdUnit
+    if platform.system() in ("Windows", "Darwin"):
+        manager = ScheduledTask if platform.system() == "Windows" else LaunchdJob
+    elif is_termux() or not systemd.has_systemd():
+        manager, per_user = TermuxBoot if is_termux() else CronJob, True
+    return manager(folder, owner, per_user, lasting(Path(sys.executable).with_name("meshd")), AUTHOR)
 
 
 def _state_of(owner: str) -> Path:

@@ -1,7 +1,7 @@
-"""The daemon's supervisor on macOS and Windows: ``python -m meshd.install.services.keepalive STATE``.
+"""The daemon's supervisor wherever there is no systemd: ``python -m meshd.install.services.keepalive STATE [PROGRAM]``.
 
-It restarts the daemon and rotates its log. Task Scheduler does neither, and launchd lets a log grow without limit. Exit status 2
-(a wrong setting) is not retried. A stop signal is forwarded, and the supervisor exits after the daemon.
+It restarts a daemon that dies or hangs, and rotates its log. Exit status 2 (a wrong setting) is not retried. A stop signal is
+forwarded, and the supervisor exits after the daemon. It imports only `MODULES`, so that it can run apart from the installation.
 """
 
 from __future__ import annotations
@@ -19,15 +19,23 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
+from meshd.errors import StateError
 from meshd.identity.state_folder import StateFolder, holder_of
-from meshd.install.services.boot_files import STOP_S
-from meshd.install.services.service import folder_of
+
+MODULES: Final = ("errors", "identity.state_folder", "install.services.watchdog", "install.services.keepalive")
+WATCHDOG_S: Final = 30
+STOP_S: Final = 45  # longer than the daemon's drain, short enough to wait for
 
 _WRONG_USAGE: Final = 2
 _LOG_BYTES: Final = 10_000_000
 _PAUSE_S: Final = 2.0
 _LAST_LINES_S: Final = 5.0  # a worker may hold the pipe for longer than the daemon
 _POLL_S: Final = 0.25  # Windows runs no signal handler during a blocking wait
+
+
+def folder_of(state: Path) -> Path:
+    """The folder of a supervisor's log and lock."""
+    return state / "service"
 
 
 def arguments(state: Path) -> list[str]:
@@ -46,15 +54,15 @@ def holder(folder: Path) -> int | None:
     return int(pid) if pid.isdigit() else None
 
 
-def main(state: Path) -> None:
-    """Keep the node of ``state`` running until a stop signal."""
+def main(state: str, *program: str) -> None:
+    """Keep the node of ``state`` running until a stop signal. Beside another supervisor there is nothing to do."""
     received: list[int] = []
     for number in system.STOP_SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(number))
     system.prepare_daemon()
-    folder_of(state).mkdir(exist_ok=True)  # with the access rights of the state folder
-    with StateFolder(folder_of(state)) as folder:
-        command = [sys.executable, "-P", "-m", "meshd", "start", "--state-dir", str(state), "--log-time"]
+    folder_of(Path(state)).mkdir(exist_ok=True)  # with the access rights of the state folder
+    command = [*(program or (sys.executable, "-P", "-m", "meshd")), "start", "--state-dir", state]
+    with contextlib.suppress(StateError), StateFolder(folder_of(Path(state))) as folder:
         supervise(command, folder.path / "log", lambda: bool(received))
 
 
@@ -67,12 +75,20 @@ def supervise(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
 
 
 def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -> int:
-    environment = {**os.environ, "_MESHD_KEEPALIVE": "1"}  # see `system.windows.restart`
+    environment = {**os.environ, "MESHD_LOG_TIME": "true", "_MESHD_KEEPALIVE": "1"}  # see `system.windows.restart`
+    environment |= {"NOTIFY_SOCKET": str(log.with_name("notify")), "WATCHDOG_USEC": str(round(WATCHDOG_S * 1e6))}
     reading, writing = os.pipe()
     copier = threading.Thread(target=_copy, args=(reading, log), daemon=True)
     copier.start()
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writing, stderr=writing, env=environment) as daemon:  # noqa: S603
+    try:
+        daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writing, stderr=writing, env=environment)  # noqa: S603
+    except OSError as error:  # the installation is damaged, and may be repaired
+        _report(log, f"meshd cannot be started: {error}")
+        return 1
+    finally:
         os.close(writing)
+    with daemon:
+        threading.Thread(target=_watch, args=(daemon.pid, log), daemon=True).start()
         while daemon.poll() is None and not stopping():
             time.sleep(_POLL_S)
         if daemon.poll() is None:
@@ -82,19 +98,39 @@ def _run_once(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -
         except subprocess.TimeoutExpired:
             daemon.kill()
     copier.join(_LAST_LINES_S)
+    if daemon.returncode:
+        _report(log, f"meshd ended with status {daemon.returncode}")
     return daemon.returncode
 
 
+def _watch(pid: int, log: Path) -> None:
+    if sys.platform != "win32":  # it has no such sockets
+        from meshd.install.services.watchdog import watch  # noqa: PLC0415
+
+        try:
+            watch(log.with_name("notify"), pid, WATCHDOG_S, lambda text: _report(log, text))
+        except OSError as error:
+            _report(log, f"watchdog: a daemon that hangs will not be noticed: {error}")
+
+
 def _copy(descriptor: int, log: Path) -> None:
-    """Append a pipe's lines to the log. A full disk loses lines and does not block the daemon."""
     with os.fdopen(descriptor, "rb") as pipe:
         for line in pipe:
-            with contextlib.suppress(OSError), log.open("ab") as file:
-                if file.tell() > _LOG_BYTES:  # not renamed: Windows refuses that while the log is being followed
-                    shutil.copyfile(log, log.with_suffix(".1"))
-                    file.truncate(0)
-                file.write(line)
+            _append(log, line)
+
+
+def _report(log: Path, text: str) -> None:
+    _append(log, f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} ERROR {text}\n".encode(errors="replace"))
+
+
+def _append(log: Path, line: bytes) -> None:
+    """A full disk loses lines and does not block the daemon."""
+    with contextlib.suppress(OSError), log.open("ab") as file:
+        if file.tell() > _LOG_BYTES:  # not renamed: Windows refuses that while the log is being followed
+            shutil.copyfile(log, log.with_suffix(".1"))
+            file.truncate(0)
+        file.write(line)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(*sys.argv[1:])

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from meshd.install import shell
-from meshd.install.services import boot_files, keepalive
+from meshd.install.bootstrap import lasting
+from meshd.install.services import keepalive
 from meshd.install.services.service import PATIENCE_S, Service, wait_until
 
 _LABEL: Final = "meshd"
@@ -66,10 +67,10 @@ class LaunchdJob(Service):
     def _definition(self) -> bytes:
         job = {
             "Label": _LABEL,
-            "ProgramArguments": [sys.executable, *keepalive.arguments(self.state)],
+            "ProgramArguments": [str(lasting(Path(sys.executable))), *keepalive.arguments(self.state)],
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
-            "ExitTimeOut": boot_files.STOP_S,
+            "ExitTimeOut": keepalive.STOP_S,
             "ProcessType": "Interactive",  # the default throttles CPU and disk
         }
         return plistlib.dumps(job if self.per_user else {**job, "UserName": self.owner})

@@ -1,4 +1,4 @@
-"""Linux without systemd, and Android: a supervisor script that cron or Termux:Boot starts."""
+"""Linux without systemd, and Android: cron or Termux:Boot starts a script, which runs `keepalive`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from pathlib import Path
 
 from meshd import system
 from meshd.identity.state_folder import write_whole
-from meshd.install import shell
+from meshd.install import bundle, shell
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.services import boot_files
+from meshd.install.services import boot_files, keepalive
 from meshd.install.services.service import FileService, stop
 
 
 class BareScript(FileService):
-    """The script alone, which nothing starts at boot. It forwards SIGTERM to the daemon and exits after it. Always per user."""
+    """The script alone, which nothing starts at boot. Always per user.
+
+    The supervisor is a copy beside it, and so also runs when the installation is damaged, or goes back to an earlier version.
+    """
 
     manager = "none"
 
@@ -25,7 +28,7 @@ class BareScript(FileService):
 
     @property
     def file(self) -> Path:
-        return self.paths.folder / "run"
+        return keepalive.folder_of(self.state) / "run"
 
     def is_current(self) -> bool:
         return all(shell.read(path) == text for path, text in self._files().items())
@@ -50,15 +53,17 @@ class BareScript(FileService):
             path.unlink(missing_ok=True)
 
     def pid(self) -> int | None:
-        pid = shell.read(self.file.with_name("run.pid")).strip()
-        return int(pid) if pid.isdigit() and str(self.file) in shell.read(Path(f"/proc/{pid}/cmdline")) else None
+        return keepalive.pid_of(self.state) or earlier_supervisor(self.file.parent)
 
     def warning(self) -> str:
         return f"neither systemd nor cron: nothing starts it at boot; install cron, or start {self.file} yourself"
 
     def _files(self) -> dict[Path, str]:
-        paths = self.paths
-        return {self.file: boot_files.run_script(paths.folder, paths.program, self.state, author=paths.author)}
+        supervisor = self.file.with_name("keepalive.py")
+        return {
+            supervisor: bundle.program(keepalive.MODULES, "module.main(*sys.argv[1:])"),
+            self.file: boot_files.run_script(supervisor, self.program, self.state, author=self.author),
+        }
 
 
 class CronJob(BareScript):
@@ -105,6 +110,12 @@ class TermuxBoot(BareScript):
 
     def _files(self) -> dict[Path, str]:
         return {**super()._files(), Path.home() / ".termux/boot/meshd": boot_files.termux_script(self.file.parent)}
+
+
+def earlier_supervisor(folder: Path) -> int | None:
+    """Return the running shell script that earlier versions kept in ``folder``."""
+    pid = shell.read(folder / "run.pid").strip()
+    return int(pid) if pid.isdigit() and str(folder / "run") in shell.read(Path(f"/proc/{pid}/cmdline")) else None
 
 
 def remove_cron_line() -> None:

@@ -15,33 +15,24 @@ from typing import ClassVar, Final
 from meshd import system
 from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed
-from meshd.install.services import boot_files
+from meshd.install.services.keepalive import STOP_S, folder_of
 
-PATIENCE_S: Final = boot_files.STOP_S + 15
-
-
-@dataclass(frozen=True, slots=True)
-class ServicePaths:
-    """Where an installation has the ``program`` meshd, and the ``folder`` for a supervisor's script and log.
-
-    ``author`` is the command that writes the service. ``engines`` is where the node may install one, if anywhere.
-    """
-
-    program: Path
-    folder: Path
-    author: str
-    engines: Path | None = None
+PATIENCE_S: Final = STOP_S + 15
 
 
 @dataclass(frozen=True)
 class Service(ABC):
-    """The service of the node in ``state``, which runs as ``owner``. A ``per_user`` one needs no administrator."""
+    """The service of the node in ``state``, which runs as ``owner``. A ``per_user`` one needs no administrator.
+
+    ``program`` is the command meshd, and ``author`` the command that writes the service.
+    """
 
     manager: ClassVar[str]
     state: Path
     owner: str
     per_user: bool
-    paths: ServicePaths
+    program: Path
+    author: str
 
     @property
     def kind(self) -> str:
@@ -55,7 +46,7 @@ class Service(ABC):
     @property
     def log(self) -> str:
         """The command that follows the daemon's log."""
-        return f"tail -f {shlex.quote(str(self.paths.folder / 'log'))}"
+        return f"tail -f {shlex.quote(str(folder_of(self.state) / 'log'))}"
 
     def check_rights(self) -> None:
         if not self.per_user and not system.is_admin():
@@ -89,10 +80,8 @@ class FileService(Service):
     """A service on Linux or Android. It is a few files, which can be compared and written while the node runs."""
 
     def install(self) -> None:
-        if not self.paths.program.exists():
-            raise InstallFailed(
-                f"no {self.paths.program}: install meshd with pip into the environment of {sys.executable}"
-            )
+        if not self.program.exists():
+            raise InstallFailed(f"no {self.program}: install meshd with pip into the environment of {sys.executable}")
         self.register()
         self.start()
 
@@ -111,11 +100,6 @@ class FileService(Service):
     @abstractmethod
     def stop(self) -> None:
         """Stop the node if this service runs it, and wait for its end."""
-
-
-def folder_of(state: Path) -> Path:
-    """The folder of a supervisor's log and pid."""
-    return state / "service"
 
 
 def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:

@@ -75,8 +75,7 @@ class SystemdUnit(FileService):
         return ["--user"] if self.per_user else []
 
     def _text(self) -> str:
-        paths, user = self.paths, None if self.per_user else self.owner
-        return boot_files.unit(paths.program, self.state, user=user, author=paths.author, engines=paths.engines)
+        return boot_files.unit(self.program, self.state, user=None if self.per_user else self.owner, author=self.author)
 
     def _systemctl(self, *words: str) -> None:
         command, cure = ["systemctl", *self._scope, *words], f"{self.log} shows more"

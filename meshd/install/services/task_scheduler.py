@@ -12,9 +12,9 @@ from typing import Final
 from meshd import system
 from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.install import shell
-from meshd.install.bootstrap import InstallFailed
+from meshd.install.bootstrap import InstallFailed, lasting
 from meshd.install.services import keepalive
-from meshd.install.services.service import PATIENCE_S, Service, folder_of, stop, wait_until
+from meshd.install.services.service import PATIENCE_S, Service, stop, wait_until
 
 _NAME: Final = "meshd"
 _ELEVATE: Final = 'open the terminal with "Run as administrator"'
@@ -53,7 +53,7 @@ class ScheduledTask(Service):
 
     @property
     def log(self) -> str:
-        quoted = str(folder_of(self.state) / "log").replace("'", "''")
+        quoted = str(keepalive.folder_of(self.state) / "log").replace("'", "''")
         return f"Get-Content -Wait -Tail 20 '{quoted}'"
 
     def check_rights(self) -> None:
@@ -102,6 +102,6 @@ class ScheduledTask(Service):
             trigger=f"<LogonTrigger><UserId>{user}</UserId></LogonTrigger>" if self.per_user else "<BootTrigger/>",
             user=user,
             logon="InteractiveToken" if self.per_user else "S4U",  # S4U: without a login or a stored password
-            python=escape(str(windowless) if windowless.exists() else sys.executable),
+            python=escape(str(lasting(windowless if windowless.exists() else Path(sys.executable)))),
             arguments=escape(subprocess.list2cmdline(keepalive.arguments(self.state))),
         )

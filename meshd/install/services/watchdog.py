@@ -1,7 +1,7 @@
-"""systemd's watchdog for the boot script: ``python -m meshd.install.services.watchdog SOCKET PID SECONDS``.
+"""systemd's watchdog, for `keepalive`.
 
-It receives the daemon's sd_notify datagrams and kills a daemon that stops sending them. The script then starts a new one. It
-counts silent ticks, not time, so a machine that was suspended kills nothing when it wakes.
+It receives the daemon's sd_notify datagrams and kills a daemon that stops sending them. It counts silent ticks, not time, so a
+machine that was suspended kills nothing when it wakes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import signal
 import socket
 import sys
-import time
+from collections.abc import Callable
 from pathlib import Path
 
 assert sys.platform != "win32"  # noqa: S101 - mypy skips the rest there
@@ -20,7 +20,7 @@ _TICKS = 30  # in one watchdog interval
 _START_TICKS = 10 * _TICKS  # a first start compiles its modules, which is slow on an SD card
 
 
-def watch(address: Path, pid: int, interval_s: float) -> None:
+def watch(address: Path, pid: int, interval_s: float, report: Callable[[str], object]) -> None:
     """Kill ``pid`` once it has been silent for ``interval_s``. Return when it is gone."""
     address.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener, contextlib.suppress(ProcessLookupError):
@@ -34,11 +34,5 @@ def watch(address: Path, pid: int, interval_s: float) -> None:
                 left = _TICKS
             except TimeoutError:
                 left -= 1
-        with contextlib.suppress(OSError):  # a full disk
-            now = time.strftime("%Y-%m-%dT%H:%M:%S%z")
-            os.write(1, f"{now} ERROR watchdog: meshd (pid {pid}) hangs; killing it\n".encode())
+        report(f"watchdog: meshd (pid {pid}) hangs; killing it")
         os.kill(pid, signal.SIGKILL)
-
-
-if __name__ == "__main__":
-    watch(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]))

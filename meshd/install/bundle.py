@@ -1,0 +1,33 @@
+"""Packs modules of meshd into one program, which runs where meshd is missing or of another version."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import resources
+
+
+def program(modules: Sequence[str], last_line: str) -> str:
+    """Return the source of a program for POSIX. ``modules`` are in the order of their imports, and named without ``meshd.``."""
+    sources = [("meshd.system", _source("meshd.system", "system.posix"))]
+    sources += [(f"meshd.{name}", _source(f"meshd.{name}", name)) for name in modules]
+    packages = sorted({name.rsplit(".", cut)[0] for name, _ in sources for cut in range(1, name.count(".") + 1)})
+    return f"""\
+import sys, types
+for name in {packages!r}:
+    sys.modules[name] = types.ModuleType(name)
+    sys.modules[name].__path__ = []
+for name, source in {sources!r}:
+    module = sys.modules[name] = types.ModuleType(name)
+    module.__source__ = source
+    package, _, short = name.rpartition(".")
+    setattr(sys.modules[package], short, module)
+    exec(compile(source, name, "exec"), module.__dict__)
+{last_line}
+"""
+
+
+def _source(module: str, file: str) -> str:
+    """Inside such a program, the modules have no files."""
+    packed: str | None = getattr(sys.modules.get(module), "__source__", None)
+    return packed or (resources.files("meshd") / f"{file.replace('.', '/')}.py").read_text(encoding="utf-8")

@@ -1,0 +1,95 @@
+"""A node's overlay: an environment in its state folder that lies over the installation, and sees its packages.
+
+What a node adds goes there where it may not, or must not, change the installation: an engine inside a service's sandbox, or a
+build that its room sent. An overlay belongs to one installation. Once the owner has installed meshd anew, it counts no more.
+Failures raise InstallFailed or OSError.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import site
+import sys
+from pathlib import Path
+from typing import Final
+
+import meshd
+from meshd.install import bootstrap
+
+_ABOUT: Final = "overlay.json"
+
+
+def link_of(state: Path) -> Path:
+    """Return the link to the overlay in use, which is laid out like an installation."""
+    return state.absolute() / "env"
+
+
+def is_entered() -> bool:
+    """Return whether this process runs from an overlay."""
+    return Path(sys.prefix, _ABOUT).exists()
+
+
+def current(state: Path) -> Path | None:
+    """Return the folder of a node's overlay, if it has one for this installation."""
+    place = link_of(state).resolve()
+    return place if _about(place) == _installation() else None
+
+
+def python_of(place: Path) -> Path:
+    """Return an overlay's interpreter."""
+    return bootstrap.program_in(place, "python")
+
+
+def installed_python() -> Path:
+    """Return the interpreter of the installation, as it is now."""
+    return Path(_installation()["python"])
+
+
+def has_build(place: Path) -> bool:
+    """Return whether an overlay has a meshd of its own."""
+    return any((folder / "meshd").is_dir() for folder in bootstrap.sites(place))
+
+
+def make(state: Path) -> Path:
+    """Make an overlay that is not in use yet. It has the packages of the one in use, except meshd."""
+    place = bootstrap.new_place(link_of(state))
+    state.mkdir(mode=0o700, parents=True, exist_ok=True)
+    bootstrap.make_environment(place, shared=False)
+    if (before := current(state)) is not None:
+        bootstrap.share_packages(before, place)
+    about = _installation()
+    below = "".join(f"import site; site.addsitedir({folder!a})\n" for folder in about["sites"].split(os.pathsep))
+    (bootstrap.sites(place)[0] / "meshd-installation.pth").write_text(below, encoding="ascii")
+    (place / _ABOUT).write_text(json.dumps(about), encoding="ascii")
+    return place
+
+
+def for_node(state: Path, *, adds_engines: bool) -> Path | None:
+    """Return the overlay for a starting node. One that ``adds_engines`` gets one if the installation is read-only."""
+    if is_entered():
+        return None
+    read_only = sys.prefix != sys.base_prefix and not os.access(site.getsitepackages()[0], os.W_OK)
+    if adds_engines and read_only and current(state) is None:
+        bootstrap.switch(link_of(state), make(state))
+    return current(state)
+
+
+def _installation() -> dict[str, str]:
+    """Describe the installation, so that any change of its meshd shows."""
+    if about := _about(Path(sys.prefix)):
+        return about
+    python = python_of(Path(sys.prefix)) if sys.prefix != sys.base_prefix else Path(sys.executable).resolve()
+    user = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    return {
+        "python": str(bootstrap.lasting(python)),
+        "sites": os.pathsep.join([*user, *map(os.path.realpath, site.getsitepackages())]),
+        "meshd": f"{meshd.__version__} {Path(meshd.__file__).stat().st_mtime_ns}",
+    }
+
+
+def _about(place: Path) -> dict[str, str]:
+    try:
+        return dict(json.loads((place / _ABOUT).read_bytes()))
+    except (OSError, TypeError, ValueError):
+        return {}

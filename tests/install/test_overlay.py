@@ -1,0 +1,36 @@
+"""A node that may not write to its installation runs from an overlay in its state folder."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import meshd
+from meshd.install import bootstrap, overlay
+
+pytestmark = pytest.mark.skipif(sys.prefix == sys.base_prefix, reason="the tests run in no virtual environment")
+
+
+def test_only_a_read_only_installation_needs_one(tmp_path, monkeypatch):
+    assert overlay.for_node(tmp_path, adds_engines=True) is None
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    assert overlay.for_node(tmp_path, adds_engines=False) is None
+    place = overlay.for_node(tmp_path, adds_engines=True)
+    assert overlay.for_node(tmp_path, adds_engines=True) == place
+    code = """
+import meshd, pip
+from meshd.install import engines, overlay
+print(engines.location.engines_folder(), meshd.__file__, overlay.installed_python(), engines.why_not_by_itself(), sep="|")"""
+    shown = subprocess.check_output([overlay.python_of(place), "-Ic", code], text=True).strip().split("|")
+    assert Path(shown[0]).is_relative_to(tmp_path)
+    assert shown[1:] == [meshd.__file__, str(overlay.installed_python()), ""]
+
+
+def test_the_next_one_keeps_the_engines_and_a_new_installation_ends_all(tmp_path, monkeypatch):
+    bootstrap.switch(overlay.link_of(tmp_path), first := overlay.make(tmp_path))
+    (bootstrap.sites(first)[0] / "torch.py").touch()
+    assert (bootstrap.sites(overlay.make(tmp_path))[0] / "torch.py").exists()
+    monkeypatch.setattr(meshd, "__version__", "99")
+    assert overlay.current(tmp_path) is None
