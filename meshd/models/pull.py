@@ -36,9 +36,12 @@ from meshd.models.checkpoint import (
 )
 from meshd.models.digest import damaged_tensors, make_manifest, verify_small_files
 from meshd.models.files import Progress, disk_errors
+from meshd.models.gguf.architectures import SECTION, Survey
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.gguf.keep import keep_gguf, lay_out
+from meshd.models.gguf.reader import Gguf, open_gguf
+from meshd.models.gguf.survey import survey_gguf
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
@@ -196,15 +199,15 @@ def _whole(
     settle: Callable[[Path], None],
 ) -> StoredModel:
     """Pull the whole model from its source, or make it of a stored one's files."""
-    hashes: Mapping[str, str]
     with store.new_folder() as folder, disk_errors(store.root):
         if isinstance(origin, StoredModel):
-            hashes, source = share_files(origin, folder), replace(source, revision=origin.manifest.revision)
+            filled = _Filled(share_files(origin, folder), origin.manifest.survey)
+            source = replace(source, revision=origin.manifest.revision)
             settle(folder)
         else:
-            hashes = _fill(source, origin, store, folder, tell=tell, settle=settle)
+            filled = _fill(source, origin, store, folder, tell=tell, settle=settle)
             source = source if origin is None else replace(source, revision=origin.commit)
-        _finish(source, folder, hashes, tell, record)
+        _finish(source, folder, filled, tell, record)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(_PACKAGED):
             return store.install(folder, source.name)
@@ -280,6 +283,14 @@ def _with_tag(source: Source, repository: HubRepository, store: ModelStore, warn
     return replace(source, tag=tag, name=f"{source.place}:{tag}")
 
 
+@dataclass(slots=True)
+class _Filled:
+    """What filling a model's folder has found out: the tensors' hashes, if writing them gave these, and a GGUF's survey."""
+
+    hashes: Mapping[str, str]
+    survey: Survey | None = None
+
+
 def _fill(
     source: Source,
     repository: HubRepository | None,
@@ -288,37 +299,40 @@ def _fill(
     *,
     tell: Progress,
     settle: Callable[[Path], None],
-) -> Mapping[str, str]:
-    """Put the model's files into ``folder``. Returns the tensors' hashes, if writing them gave these."""
+) -> _Filled:
+    """Put the model's files into ``folder``."""
+    filled = _Filled({})
 
     def reserve(total: int, _largest: int) -> bool:
         store.require_room(total)
         return False
 
-    def begin() -> None:
+    def begin(kept: Gguf | None = None) -> None:
+        filled.survey = survey_gguf(kept, folder) if kept else None
         settle(folder)
 
-    take = keep_gguf if source.quantised else convert_gguf
-    hashes: Mapping[str, str] = {}
     if source.mixture:
         _quantize(source, repository, store, folder, tell=tell, begin=begin)
+    elif source.kind == "gguf" and source.quantised:
+        model = open_gguf(Path(source.place))
+        filled.hashes = keep_gguf(model, folder, tell, reserve, lambda: begin(model))
     elif source.kind == "gguf":
-        hashes = take(Path(source.place), folder, tell, reserve, begin)
+        filled.hashes = convert_gguf(Path(source.place), folder, tell, reserve, begin)
     elif source.kind == "folder" or repository is None:
-        _copy_folder(Path(source.place), folder, tell, settle, store)
+        filled.survey = _copy_folder(Path(source.place), folder, tell, settle, store)
     elif source.tag and source.quantised:
         with store.new_folder() as scratch:
             found = open_hub_gguf(repository, source.tag, scratch)
             files = lay_out(found.model, folder)
         download = ScatteredDownload(repository, found.files, files)
         store.require_room(download.lacking_bytes)
-        begin()
-        hashes = download.run(tell)
+        begin(found.model)
+        filled.hashes = download.run(tell)
         _link_all(download.folder, files, folder)
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, tell, begin)
-            hashes = convert_gguf(fetched.found.model, folder, tell, fetched.reserve, fetched.fetch)
+            filled.hashes = convert_gguf(fetched.found.model, folder, tell, fetched.reserve, fetched.fetch)
     else:
         for path in repository.fetch_small():
             _link(path, folder / path.name)
@@ -328,7 +342,7 @@ def _fill(
         for path in repository.fetch(weights, tell):
             _link(path, folder / path.name)
         _settle_weights(folder)
-    return hashes
+    return filled
 
 
 def _quantize(
@@ -442,9 +456,10 @@ def _as_utf8(folder: Path) -> None:
                 path.write_bytes(plain)
 
 
-def _finish(source: Source, folder: Path, hashes: Mapping[str, str], tell: Progress, record: Record | None) -> None:
+def _finish(source: Source, folder: Path, filled: _Filled, tell: Progress, record: Record | None) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
-    manifest = make_manifest(folder, source.name, f"{source.kind}:{Path(source.place).name}", tell, hashes)
+    origin = f"{source.kind}:{Path(source.place).name}"
+    manifest = make_manifest(folder, source.name, origin, tell, filled.hashes, survey=filled.survey)
     remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
     write_manifest(folder, replace(manifest, revision=revision))
@@ -483,14 +498,17 @@ def _intact(
     return True
 
 
-def _copy_folder(source: Path, target: Path, tell: Progress, settle: Callable[[Path], None], store: ModelStore) -> None:
-    """Validate, then copy only the files that a model needs: no pickles, code or folders."""
+def _copy_folder(
+    source: Path, target: Path, tell: Progress, settle: Callable[[Path], None], store: ModelStore
+) -> Survey | None:
+    """Validate, then copy only the files that a model needs: no pickles, code or folders. A stored GGUF brings its survey."""
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
         raise ModelRefused(without_config(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
     opened = open_folder(source)
     opened.checkpoint.refuse_damaged()
-    read_spec(opened, "", "")
+    survey = read_manifest(source).survey if SECTION in opened.config and (source / MANIFEST_FILE).is_file() else None
+    read_spec(opened, "", "", survey)
     small = [name for name in (*SMALL_FILES, SENTENCEPIECE_FILE) if (source / name).is_file()]
     if not (source / SINGLE_FILE).is_file() and (source / INDEX_FILE).is_file():
         small.append(INDEX_FILE)
@@ -511,6 +529,7 @@ def _copy_folder(source: Path, target: Path, tell: Progress, settle: Callable[[P
     qspec = source / QSPEC_FILE
     if qspec.is_file() and (source / MANIFEST_FILE).is_file() and tokenizer_sha256(source) == tokenizer_sha256(target):
         shutil.copyfile(qspec, target / QSPEC_FILE)
+    return survey
 
 
 def _link_all(source: Path, names: Iterable[str], target: Path) -> None:

@@ -150,8 +150,8 @@ def _metadata(architecture: str, count: int, **more: Any) -> dict[str, Any]:
 
 def test_layers_whose_kind_follows_from_their_number_stay_together() -> None:
     assert stride_of(_metadata("smollm3", 36)) == 4
-    assert stride_of(_metadata("gemma3", 62)) == 62
-    assert stride_of(_metadata("gemma3", 48)) == stride_of(_metadata("llama", 3)) == 1
+    assert stride_of(_metadata("exaone4", 64)) == 64
+    assert stride_of(_metadata("gemma3", 62)) == stride_of(_metadata("llama", 3)) == 1
 
 
 @pytest.mark.parametrize(
@@ -163,8 +163,8 @@ def test_layers_whose_kind_follows_from_their_number_stay_together() -> None:
         ("gemma4", {"embedding_length_per_layer_input": 256}),
     ],
 )
-def test_what_cannot_be_cut_is_refused_by_name(name, more):
-    with pytest.raises(ModelRefused, match=f"'{name}' cannot be cut"):
+def test_what_the_table_does_not_cover_is_not_run_without_a_survey(name, more):
+    with pytest.raises(ModelRefused, match=f"'{name}' needs a survey"):
         stride_of(_metadata(name, 30, **more))
 
 

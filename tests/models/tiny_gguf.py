@@ -10,6 +10,8 @@ import numpy as np
 
 from meshd.models.digest import make_manifest
 from meshd.models.gguf.keep import keep_gguf
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.survey import survey_gguf
 from meshd.models.manifest import write_manifest
 
 HIDDEN, HEADS, KV_HEADS, WIDTH, FEED = 128, 4, 2, 32, 256
@@ -25,6 +27,21 @@ EXPERTS_IN = ("qwen3moe", "gpt-oss", "glm4moe", "qwen35moe", "qwen3next")
 RECURRENT_IN = ("qwen35", "qwen35moe", "qwen3next")
 DENSE_LAYERS = 2  # of glm4moe
 HEAD_NORMS_IN = ("qwen3", "qwen3moe", "gemma3", "gemma4", "exaone4", *RECURRENT_IN)
+_GPT2 = {"attn_norm": (HIDDEN,), "attn_qkv": (3 * HIDDEN, HIDDEN), "attn_output": (HIDDEN, HIDDEN)}
+_GPT2 |= {"ffn_norm": (HIDDEN,), "ffn_up": (FEED, HIDDEN), "ffn_down": (HIDDEN, FEED)}
+OTHER_LAYERS = {
+    "gpt2": {f"{name}.{end}": shape[:n] for name, shape in _GPT2.items() for end, n in (("weight", 2), ("bias", 1))},
+    "mamba": {
+        "attn_norm.weight": (HIDDEN,),
+        "ssm_in.weight": (4 * HIDDEN, HIDDEN),
+        "ssm_conv1d.weight": (2 * HIDDEN, 4),
+        "ssm_x.weight": (3 * WIDTH, 2 * HIDDEN),
+        "ssm_dt.weight": (2 * HIDDEN, WIDTH),
+        "ssm_a": (2 * HIDDEN, WIDTH),
+        "ssm_out.weight": (HIDDEN, 2 * HIDDEN),
+        **dict.fromkeys(("ssm_conv1d.bias", "ssm_dt.bias", "ssm_d"), (2 * HIDDEN,)),
+    },
+}
 
 
 def tiny_gguf(
@@ -32,9 +49,11 @@ def tiny_gguf(
     architecture: str = "llama",
     *,
     layers: int = 6,
+    heads: int = HEADS,
     kind: str = "Q8_0",
     tied: bool = True,
     factors: bool = False,
+    shared_kv: int = 0,
     seed: int = 1,
     file_type: int | None = None,
     temperature: float | None = None,
@@ -64,13 +83,15 @@ def tiny_gguf(
     writer.add_context_length(4096)
     writer.add_embedding_length(HIDDEN)
     writer.add_feed_forward_length(FEED)
-    writer.add_head_count(HEADS)
-    writer.add_head_count_kv(KV_HEADS)
+    writer.add_head_count(heads)
+    writer.add_head_count_kv(heads if architecture == "gpt2" else KV_HEADS)
     writer.add_key_length(WIDTH)
     writer.add_value_length(WIDTH)
     writer.add_layer_norm_rms_eps(1e-5)
     writer.add_rope_freq_base(10000.0)
     _describe(writer, architecture, layers)
+    if shared_kv:
+        writer.add_shared_kv_layers(shared_kv)
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre(pre)
     writer.add_token_list(TOKENS)
@@ -80,9 +101,9 @@ def tiny_gguf(
     writer.add_eos_token_id(2)
     writer.add_chat_template(template)
     source, wanted = np.random.default_rng(seed), gguf.GGMLQuantizationType[kind]
-    for name, shape in _shapes(architecture, layers, tied=tied).items():
+    for name, shape in _shapes(architecture, layers, heads, tied=tied).items():
         values = source.standard_normal(shape, dtype=np.float32)
-        if len(shape) == 1 or name.endswith(("bias", "conv1d.weight")):
+        if len(shape) == 1 or name.endswith(("bias", "conv1d.weight", "ssm_a")):
             values = values * np.float32(0.1) + np.float32(0 if name.endswith("bias") else 1)
             writer.add_tensor(name, values * np.float32(_scale(architecture, name)))
         else:
@@ -122,6 +143,13 @@ def _describe(writer, architecture, layers):
     if architecture == "glm4moe":
         writer.add_expert_shared_count(1)
         writer.add_leading_dense_block_count(DENSE_LAYERS)
+    if architecture in ("gpt2", "mamba"):
+        writer.add_layer_norm_eps(1e-5)
+    if architecture == "mamba":
+        writer.add_ssm_conv_kernel(4)
+        writer.add_ssm_inner_size(2 * HIDDEN)
+        writer.add_ssm_state_size(WIDTH)
+        writer.add_ssm_time_step_rank(WIDTH)
     if architecture == "gemma4":
         writer.add_sliding_window_pattern([number % 3 != 2 for number in range(layers)])
         writer.add_embedding_length_per_layer_input(0)
@@ -143,20 +171,22 @@ def _scale(architecture, name):
     return LOGITS if name == "output_norm.weight" else -0.1 if name.endswith("ssm_a") else 1
 
 
-def _shapes(architecture: str, layers: int, *, tied: bool) -> dict[str, tuple[int, ...]]:
+def _shapes(architecture: str, layers: int, heads: int, *, tied: bool) -> dict[str, tuple[int, ...]]:
     found: dict[str, tuple[int, ...]] = {"token_embd.weight": (len(TOKENS), HIDDEN), "output_norm.weight": (HIDDEN,)}
     if not tied:
         found["output.weight"] = (len(TOKENS), HIDDEN)
+    if architecture == "gpt2":
+        found |= {"position_embd.weight": (4096, HIDDEN), "output_norm.bias": (HIDDEN,)}
     return found | {
         f"blk.{number}.{name}": shape
         for number in range(layers)
-        for name, shape in _layer(architecture, number).items()
+        for name, shape in (OTHER_LAYERS.get(architecture) or _layer(architecture, number, heads)).items()
     }
 
 
-def _layer(kind: str, number: int) -> dict[str, tuple[int, ...]]:
+def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:
     """The tensors of one layer, as llama.cpp's loader wants them."""
-    queries, keys, experts = HEADS * WIDTH, KV_HEADS * WIDTH, kind in EXPERTS_IN
+    queries, keys, experts = heads * WIDTH, KV_HEADS * WIDTH, kind in EXPERTS_IN
     experts = experts and not (kind == "glm4moe" and number < DENSE_LAYERS)
     hybrid, fused = kind in RECURRENT_IN, kind in ("phi3", "glm4")
     shared = experts and (hybrid or kind == "glm4moe")
@@ -205,8 +235,8 @@ def _layer(kind: str, number: int) -> dict[str, tuple[int, ...]]:
 def stored(source: Path, folder: Path) -> Path:
     """A model folder as `meshd pull` makes it, without a qspec."""
     folder.mkdir()
-    keep_gguf(source, folder)
-    write_manifest(folder, make_manifest(folder, "tiny", "gguf:tiny"))
+    keep_gguf(model := open_gguf(source), folder)
+    write_manifest(folder, make_manifest(folder, "tiny", "gguf:tiny", survey=survey_gguf(model, folder)))
     return folder
 
 
@@ -244,7 +274,7 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
     options.flash_attn_type, options.op_offload = 1, False
     options.kv_unified = options.swa_full = True
     context = lib.llama_init_from_model(model, options)
-    found, at = [], 0
+    found, at, vocabulary = [], 0, lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(model))
     for n in [min(64, prompt - first) for first in range(0, prompt, 64)] + [1] * (len(ids) - prompt):
         given = np.array(ids[at : at + n], np.int32)
         flags, places = np.ones(n, np.int8), np.arange(at, at + n, dtype=np.int32)
@@ -253,7 +283,7 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
         batch.pos = places.ctypes.data_as(ctypes.POINTER(ctypes.c_int32))
         batch.logits = flags.ctypes.data_as(ctypes.POINTER(ctypes.c_int8))
         assert lib.llama_decode(context, batch) == 0
-        found.append(np.ctypeslib.as_array(lib.llama_get_logits(context), (n, len(TOKENS))).copy())
+        found.append(np.ctypeslib.as_array(lib.llama_get_logits(context), (n, vocabulary)).copy())
         at += n
     lib.llama_free(context)
     lib.llama_model_free(model)

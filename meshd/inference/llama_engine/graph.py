@@ -91,13 +91,12 @@ class GraphRunner:
         tensor.flags = _RECORDED
         return False
 
-    def prepare(self, process: Callable[[], bool]) -> list[GgmlTensor]:
-        """Record a graph without computing it, and lay the caches out. Returns its nodes."""
+    def prepare(self, process: Callable[[], bool]) -> dict[int, GgmlTensor]:
+        """Record a graph without computing it, and lay the caches out. Returns its nodes, by their addresses in the library."""
         self._record(process)
-        nodes = list(self._nodes.values())
         if self._cache is None and buffers_are_known():
-            self._cache = HeadMajorCache(nodes)
-        return nodes
+            self._cache = HeadMajorCache(list(self._nodes.values()))
+        return self._nodes
 
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
         if not self._record(process):

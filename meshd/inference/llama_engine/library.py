@@ -11,7 +11,7 @@ import contextlib
 import ctypes
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +25,7 @@ from meshd.inference.llama_engine.devices import gpus, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.slices import GgufSlice
-from meshd.inference.llama_engine.weights import ModelWeights, can_fill
+from meshd.inference.llama_engine.weights import ModelWeights, can_fill, rescale_attention
 from meshd.models.files import disk_errors
 
 VERSION: Final = str(lib.__version__)
@@ -104,9 +104,19 @@ class Model:
                 self.handle = _load_in_place(piece, options, held, 1 if gpu else threads, progress)
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)
+            if piece.attention_widths is not None:
+                rescale_attention(self.handle, *piece.attention_widths)
             self._held = held.pop_all()
+        self.span = int(lib.llama_model_n_swa(self.handle))
         self.width = int(lib.llama_model_n_embd(self.handle))
         self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
+
+    @property
+    def why_no_decoder(self) -> str:
+        """Empty for a model that reads and writes from left to right."""
+        if lib.llama_model_is_diffusion(self.handle):
+            return "it is a diffusion model, which does not write token by token"
+        return "it has an encoder" if lib.llama_model_has_encoder(self.handle) else ""
 
     def close(self) -> None:
         """Free the memory. Its contexts must be closed already."""
@@ -196,7 +206,7 @@ class Context:
     ) -> None:
         self.cells, self.rows = cells, rows
         self._joined = False
-        runner = GraphRunner(backend) if backend else None
+        self._runner = runner = GraphRunner(backend) if backend else None
         self._evaluator: Evaluator = runner or GraphTap()
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
@@ -213,26 +223,40 @@ class Context:
             raise MemoryError(f"no room for the keys and values of {cells} tokens")
         self._memory = lib.llama_get_memory(self._handle)
         self._batch = lib.llama_batch_ext_init(self._handle)
-        self.nodes: list[GgmlTensor] = []
-        if runner is not None:
-            self.nodes = runner.prepare(partial(self._process, [0], [0], [True]))
-            lib.llama_memory_clear(self._memory, False)
+        self.nodes = list(self.record([0]).values())
+
+    def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
+        """The nodes of a first pass of ``tokens``, by address; none without a ``backend``. The context must be empty."""
+        if self._runner is None:
+            return {}
+        n = len(tokens)
+        nodes = self._runner.prepare(partial(self._process, [0] * n, list(range(n)), [True] * n, tokens))
+        lib.llama_memory_clear(self._memory, False)
+        return nodes
 
     def run(
-        self, what: Pass, rows: Array, sequences: list[int], positions: list[int], wanted: list[bool]
+        self,
+        what: Pass,
+        rows: Array,
+        sequences: list[int],
+        positions: list[int],
+        wanted: list[bool],
+        *,
+        tokens: Sequence[int] = (),
     ) -> Array | None:
         """Run one pass of float32 ``rows``. The last layer computes only the rows that are ``wanted``. If the pool is full,
-        returns None and changes nothing."""
+        returns None and changes nothing. Only an uncut model needs the rows' ``tokens``."""
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
-        return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted))
+        return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted, tokens))
 
-    def _process(self, sequences: list[int], positions: list[int], wanted: list[bool]) -> bool:
+    def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
         batch = self._batch
         lib.llama_batch_ext_clear(batch)
-        for sequence, position, output in zip(sequences, positions, wanted, strict=True):
-            row = lib.llama_batch_ext_add_token(batch, sequence, 0)  # any token: its embedding is replaced
+        tokens = tokens or [0] * len(sequences)  # any token: its embedding is replaced
+        for sequence, position, output, token in zip(sequences, positions, wanted, tokens, strict=True):
+            row = lib.llama_batch_ext_add_token(batch, sequence, token)
             lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
             if output:
                 lib.llama_batch_ext_set_output_logits(batch, row, True)
@@ -275,10 +299,24 @@ def _flash_attention(kv_type: int, gpu_model: str) -> int:
 
 
 _lines: list[str] = []
+_listeners: list[list[str]] = []
+
+
+@contextlib.contextmanager
+def logged() -> Iterator[list[str]]:
+    """Collect the lines that the library logs meanwhile."""
+    lines: list[str] = []
+    _listeners.append(lines)
+    try:
+        yield lines
+    finally:
+        _listeners.pop()
 
 
 def _note(_level: int, text: bytes, _data: int) -> None:
     _lines.append(text.decode("utf-8", "replace").strip())
+    for lines in _listeners:
+        lines.append(_lines[-1])
     del _lines[:-8]
 
 

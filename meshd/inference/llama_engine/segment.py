@@ -27,6 +27,8 @@ from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.models.gguf.architectures import (
     Metadata,
     architecture_of,
+    attention_layers,
+    attention_span,
     cached_values,
     layer_count,
     layout_of,
@@ -74,7 +76,8 @@ class Segment:
         self._settings = settings
         self._rules = architecture_of(settings.metadata)
         self._blocks = layout_of(settings.metadata, layers).real
-        piece = slice_of(folder, layers, widen=widen if settings.precise else None)
+        self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
+        piece = slice_of(folder, layers, widen=widen if settings.precise and not self._rules.uncut else None)
         self._model = Model(
             piece, repacked=settings.repacked, gpu=settings.gpu, threads=settings.threads, progress=progress
         )
@@ -82,9 +85,10 @@ class Segment:
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         metadata = settings.metadata
         shape = PoolShape(
-            cell_bytes=cached_values(metadata, layout_of(metadata, layers).blocks) * VALUE_BYTES[settings.kv_type],
+            cell_bytes=max(1, cached_values(metadata, layout_of(metadata, layers).blocks))
+            * VALUE_BYTES[settings.kv_type],
             passing=self._passing,
-            attention_span=int(metadata.get(f"{metadata['general.architecture']}.attention.sliding_window") or 0),
+            attention_span=attention_span(metadata),
             recurrent=bool(self._rules.recurrent),
             before_growth=settings.before_growth,
         )
@@ -113,6 +117,7 @@ class Segment:
         positions: list[int],
         wanted: list[bool] | None,
         *,
+        tokens: Sequence[int] = (),
         head_only: bool = False,
         matmul: MatmulPlan | None = None,
         rotary: bytes = b"",
@@ -132,13 +137,13 @@ class Segment:
         flags = [end == self.layers.end] * len(rows) if wanted is None else wanted
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
         recurrent = bool(self._rules.recurrent)
-        earlier = recurrent or entry == self._rules.embedding  # before the first layer there is nothing to save
+        earlier = recurrent or entry == self._first  # before the first layer there is nothing to save
         what = Pass(entry, leave, earlier, recurrent and end < self.layers.end, matmul, rotary, joined)
         try:
-            out = self._context.run(what, rows, sequences, positions, flags)
+            out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
             if out is None:
                 self.pool.make_room(len(rows))
-                out = self._context.run(what, rows, sequences, positions, flags)
+                out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
         finally:  # a pass that failed may have left its cells, which `forget` must know
             self.pool.added(sequences)
         if out is None:
@@ -148,7 +153,9 @@ class Segment:
     def _result_of(self, end: int) -> str:
         """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
         block = self._blocks.start + end - self.layers.start - 1
-        return f"l_out-{block}" if block >= 0 else self._rules.embedding
+        if block < 0:
+            return self._first
+        return self._rules.output if self._rules.uncut else f"{self._rules.output}-{block}"
 
     @cached_property
     def matrices(self) -> list[list[Matrix]]:
@@ -174,14 +181,14 @@ class Segment:
     def format(self) -> SequenceFormat:
         """How the library serialises a sequence of this slice. Raises EngineFailed for an unknown form."""
         metadata, first = self._settings.metadata, LayerRange(self.layers.start, self.layers.start + 1)
-        windowed, recurrent = windowed_layers(metadata), recurrent_layers(metadata)
-        kinds: tuple[list[int], ...] = [], [], []
-        for block, layer in enumerate(layout_of(metadata, self.layers).blocks):
-            kinds[2 if layer in recurrent else layer in windowed].append(block)
+        attending, blocks = attention_layers(metadata), list(enumerate(layout_of(metadata, self.layers).blocks))
+        windowed, recurrent = set(windowed_layers(metadata)), recurrent_layers(metadata)
+        kinds = [set(attending) - windowed, windowed][: bool(attending) + bool(windowed)]
+        *caches, states = ([block for block, layer in blocks if layer in kind] for kind in (*kinds, recurrent))
         self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
         sample = self._context.read_sequence(self._passing).tobytes()
         self.pool.forget(self._passing)
-        return SequenceFormat(sample, self._passing, kinds[: 2 if windowed else 1], kinds[2])
+        return SequenceFormat(sample, self._passing, caches, states)
 
     def blocks_of(self, layers: LayerRange) -> dict[int, int]:
         """The blocks that hold some of ``layers``, each with its index in ``layers``."""

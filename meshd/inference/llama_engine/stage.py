@@ -28,7 +28,7 @@ import gguf
 import numpy as np
 
 from meshd import device
-from meshd.errors import Busy, EngineFailed, ModelRefused, NeedRows, RangeNotHeld
+from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.checkpoints import (
     ANSWER_SPACING,
@@ -57,12 +57,13 @@ from meshd.models.gguf.architectures import (
     Architecture,
     GgufFacts,
     architecture_of,
+    attention_layers,
     cached_values,
-    facts_of,
     layer_count,
     layout_of,
     state_bytes,
 )
+from meshd.models.manifest import read_facts
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
@@ -182,12 +183,10 @@ class LlamaStage:
         precise: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
-        stored = open_folder(folder)
-        facts = facts_of(stored.config)
-        if facts is None:
-            raise ModelRefused(f"{folder.name} is not a GGUF model")
+        stored, facts = open_folder(folder), read_facts(folder)
         metadata, rules = facts.values, architecture_of(facts.values)
-        self.checkpoints = bool(rules.recurrent)
+        self.checkpoints, self._uncut = bool(rules.recurrent), rules.uncut
+        self._attends = bool(attention_layers(metadata))
         self.packs = self.runs_ahead = not self.checkpoints
         self.layers, self.num_layers, self.dtype = layers, layer_count(metadata), facts.dtype
         self.hidden_size, self.vocab_size = int(stored.config["hidden_size"]), int(stored.config["vocab_size"])
@@ -198,7 +197,7 @@ class LlamaStage:
             fewest, most = _RECURRENT_SESSIONS
             sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
-        self._cell_bytes = cached_values(metadata, blocks) * VALUE_BYTES[kv_type] + log_bytes
+        self._cell_bytes = max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes
         self._state_bytes = (sessions + _SPARE_SEQUENCES) * state
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
@@ -210,7 +209,7 @@ class LlamaStage:
         start()
         self._backend = CpuBackend(threads)
         self._own_graphs = not gpu and tensors_are_known()
-        self._skips_layers = self._own_graphs and self.packs
+        self._skips_layers = self._own_graphs and self.packs and not self._uncut
         settings = SegmentSettings(
             metadata,
             gpu,
@@ -261,7 +260,7 @@ class LlamaStage:
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
     def state(self, layers: LayerRange) -> LlamaState:
-        if not self.layers.covers(layers):
+        if not self.layers.covers(layers) or (self._uncut and layers != self.layers):
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
         return LlamaState(self, layers)
 
@@ -348,11 +347,12 @@ class LlamaStage:
             if answer is not None and answer.n:
                 answers.append(answer)
         if not self.packs:
-            # With recurrent layers the library would split and reorder sessions with different row counts.
+            # With recurrent layers the library would split and reorder sessions with different row counts. With no
+            # other layers it splits any sessions whose numbers do not follow each other.
             for answer in answers:
-                if answer.n > 1:
+                if answer.n > 1 or not self._attends:
                     yield from self._few_at_once([answer])
-            answers = [answer for answer in answers if answer.n == 1]
+            answers = [answer for answer in answers if answer.n == 1 and self._attends]
         yield from self._few_at_once(answers)
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
@@ -394,7 +394,7 @@ class LlamaStage:
         return self.step(layers, [Item(self.state(layers), 0, n, n, n, rows)], logits=False)[0]
 
     def lm_head(self, rows: Array) -> Array:
-        n, last = len(rows), LayerRange(self.num_layers - 1, self.num_layers)
+        n, last = len(rows), self.layers if self._uncut else LayerRange(self.num_layers - 1, self.num_layers)
         blocks = (block for (block,) in self._passes([Item(self.state(last), 0, n, n, n, rows)]))
         return np.concatenate(
             [self._through(last, [block], block.rows, [True] * block.n, head_only=True) for block in blocks]
@@ -416,13 +416,23 @@ class LlamaStage:
         sequences = [sequence for item in items for sequence in [self._sequence(item.state)] * item.n]
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
         rotary, joined = _rotary(items), joined_at(items[0].spans, items[0].start) is not None
+        tokens = _tokens(items) if self._uncut and not how.get("head_only") else ()
         with self._products.lock:
             answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
             matmul = self._products.plan(len(rows)) if answers else None
             for segment in self._segments_of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
                 rows = segment.run(
-                    layers, rows, sequences, positions, here, matmul=matmul, rotary=rotary, joined=joined, **how
+                    layers,
+                    rows,
+                    sequences,
+                    positions,
+                    here,
+                    tokens=tokens,
+                    matmul=matmul,
+                    rotary=rotary,
+                    joined=joined,
+                    **how,
                 )
         return rows
 
@@ -561,7 +571,9 @@ class LlamaStage:
     def measure(self, passed: PassedChecks | None = None, digest: str = "") -> list[str]:
         """Start-up self-check: measures the speed and sets the decode batch size. Returns warnings. ``passed`` remembers the size
         for the model with ``digest``."""
-        rows = np.random.default_rng(1).standard_normal((PASS_ROWS + 3, self.hidden_size), dtype=np.float32)
+        rows: Array = np.random.default_rng(1).standard_normal((PASS_ROWS + 3, self.hidden_size), dtype=np.float32)
+        if self._uncut:
+            rows = np.random.default_rng(1).integers(self.vocab_size, size=len(rows))
         self._measure_speed(rows)
         if model := self._segments.first.gpu_model:
             self._measure_speed(rows)  # the first run compiled the kernels
@@ -600,7 +612,7 @@ class LlamaStage:
 
     def _measure_speed(self, rows: Array) -> None:
         layers = self._segments.first.layers
-        if self.packs:  # else a part of a segment takes as long as all of it
+        if self.packs and not self._uncut:  # else a part of a segment takes as long as all of it
             layers = LayerRange(layers.start, min(layers.start + _TIMED_LAYERS, layers.end))
         state = self.state(layers)
 
@@ -634,6 +646,12 @@ def _rotary(items: Sequence[Item]) -> bytes:
     return bytes(np.array(places, np.int32).T.tobytes())
 
 
+def _tokens(items: Sequence[Item]) -> list[int]:
+    if any(item.rows.dtype == np.float32 for item in items):
+        raise BadTensor("this model runs only whole, and takes token ids instead of hidden states")
+    return [token for item in items for token in item.rows.tolist()]
+
+
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
     """Yield float32 stages for the layers from ``start`` on, one after the other."""
     return _few_layers(folder, spec, start, precise=True)
@@ -646,10 +664,11 @@ def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
 
 def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> Iterator[LlamaStage]:
     """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
-    facts = facts_of(open_folder(folder).config)
-    together = facts is not None and not architecture_of(facts.values).recurrent and tensors_are_known()
+    rules = architecture_of(read_facts(folder).values)
+    together = not rules.recurrent and tensors_are_known()
     size = max(spec.layer_bytes) * (_MOST_WIDENED if precise else 1)
     count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
+    count = spec.num_layers if rules.uncut else count
     for layer in range(start, spec.num_layers, count):
         here = LayerRange(layer, min(layer + count, spec.num_layers))
         stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
@@ -665,7 +684,7 @@ class TokenTable:
         mapped: Array = np.memmap(stored.path / table.file, np.uint8, "r", table.start, table.shape)
         self._table: Array = np.asarray(mapped)
         self._kind = gguf.GGMLQuantizationType[facts.types[table.name]]
-        scale = facts.values.get(f"{facts.architecture}.embedding_scale") or 1.0
+        scale = (not rules.lookup and facts.values.get(f"{facts.architecture}.embedding_scale")) or 1.0
         self._scale = np.sqrt(np.float32(stored.config["hidden_size"])) if rules.scaled else np.float32(scale)
 
     def __call__(self, ids: Array) -> Array:

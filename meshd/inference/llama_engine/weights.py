@@ -234,6 +234,17 @@ def _is_host(kind: int) -> bool:
     return function("backend_buft_is_host", ctypes.c_bool, _ADDRESS)(kind)
 
 
+def rescale_attention(model: int, wrong: int, right: int) -> None:
+    """Make ``model`` divide its attention by the root of ``right``. The library has no key for that, and keeps the factor among
+    the first fields of the model."""
+    old, new = (np.float32(1) / np.sqrt(np.float32(width)) for width in (wrong, right))
+    for address in range(model, model + _MODEL_CAP_BYTES, _VALUE_ALIGNMENT):
+        if (field := ctypes.c_float.from_address(address)).value == old:
+            field.value = new
+            return
+    raise EngineFailed("this llama.cpp keeps the scale of a model's attention in an unknown way")
+
+
 def _parameters_in(model: int, options: Any) -> Any:
     """The model's copy of ``options``. It begins with the address of our list of devices, which nothing else has."""
     first = ctypes.c_size_t.from_buffer_copy(options).value

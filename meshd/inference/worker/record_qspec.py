@@ -62,9 +62,12 @@ def record(
         with disk_errors(out.parent), FileLock(notes).held(_LOCK_WAIT_S):
             recording, quantised = Recording(QspecWriter(path, spec, prompts), notes, len(prompts)), spec.dtype in GGUF
             total = spec.num_layers * (2 if quantised else 1)
-            _fill(recording, prompts, folder, spec, lambda done: progress(done, total))
-            if quantised:
-                _measure_noise(recording, folder, spec, lambda done: progress(spec.num_layers + done, total))
+            if manifest.survey is not None and not manifest.survey.stride:
+                _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
+            else:
+                _fill(recording, prompts, folder, spec, lambda done: progress(done, total))
+                if quantised:
+                    _measure_noise(recording, folder, spec, lambda done: progress(spec.num_layers + done, total))
             system.flush(path)
             with backup.changing(out.parent):
                 system.replace(path, out)
@@ -138,6 +141,31 @@ def _fill(
         if held.end == spec.num_layers:
             for number, part in enumerate(rows):
                 _put_ends(recording.writer, number, stage.lm_head(part))
+
+
+def _fill_uncut(
+    writer: QspecWriter,
+    prompts: tuple[tuple[int, ...], ...],
+    folder: Path,
+    spec: ModelSpec,
+    progress: Callable[[float], None],
+) -> None:
+    """Record only the last boundary of a model that runs only whole. Its weights in float32 would not fit, so only its attention
+    is exact. Any such change makes the activations round otherwise, as another device does, and that gives the noise."""
+    ids, recorded = [np.array(prompt) for prompt in prompts], []
+    for stage in _float32_stages(folder, spec, 0):
+        for number, prompt in enumerate(ids):
+            recorded.append(rows := stage.forward(spec.whole, prompt))
+            if not np.isfinite(rows).all():
+                raise ModelRefused("the model's own result is not finite")
+            writer.residual(number, spec.num_layers, row_bytes(rows))
+            _put_ends(writer, number, stage.lm_head(rows))
+            progress(len(recorded) / (len(ids) + _DRIFT_PROMPTS))
+    for stage in importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec):
+        served = [stage.forward(spec.whole, prompt) for prompt in ids[:_DRIFT_PROMPTS]]
+        noise = [*[0.0] * (spec.num_layers - 1), np.quantile(_distances(served, recorded), 0.75)]
+        writer.noise(noise, noise)
+    progress(1.0)
 
 
 def _measure_noise(recording: Recording, folder: Path, spec: ModelSpec, progress: Callable[[int], None]) -> None:

@@ -58,8 +58,8 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
     "olmo2": Architecture(window=4),
     "cohere2": Architecture(window=4),
     "gpt-oss": Architecture(window=2),
-    "gemma2": Architecture("inp_scaled", window=2, whole=46),
-    "gemma3": Architecture("inp_scaled", window=6, whole=62),
+    "gemma2": Architecture("inp_scaled", window=2, large=46),
+    "gemma3": Architecture("inp_scaled", window=6, large=62),
     "gemma4": Architecture("inp_scaled", window=6, fewest=2),
     "smollm3": Architecture(stride=4),
     "qwen35": Architecture("model.input_embed", recurrent=4),
@@ -120,7 +120,8 @@ def architecture_of(metadata: Metadata) -> Architecture:
             uncut=not survey.stride,
         )
     if (found := listed(metadata)) is None:
-        raise ModelRefused(f"GGUF architecture {metadata['general.architecture']!r} cannot be cut into stages yet")
+        name = metadata["general.architecture"]
+        raise ModelRefused(f"GGUF architecture {name!r} needs a survey, which its manifest lacks: pull it again")
     return found
 
 
@@ -323,7 +324,7 @@ class GgufFacts:
         return {key: value for key, (_, value) in self.metadata.items()} | {_SURVEY: self.survey}
 
 
-def facts_of(config: Mapping[str, Any], survey: Survey | None = None) -> GgufFacts | None:
+def facts_of(config: Mapping[str, Any], survey: Survey | None) -> GgufFacts | None:
     """The GGUF facts in a stored config and manifest; None for other formats. Raises ModelRefused if they are damaged."""
     section = config.get(SECTION)
     if section is None:

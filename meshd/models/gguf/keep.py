@@ -25,7 +25,7 @@ from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorPlan, write_index, write_safetensors
 from meshd.models.files import Progress
-from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, architecture_of, layer_count, listed
+from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
@@ -67,8 +67,6 @@ def lay_out(
 ) -> dict[str, list[GgufTensor]]:
     """Write everything but the weights into ``target``. Returns the tensors that each file is to hold, in the source's order.
     ``embedder`` and ``tokenizer`` are those of a checkpoint, in place of what the metadata says."""
-    if not is_embedder(model.metadata):
-        architecture_of(model.metadata)
     layers = _stored_layers(model)
     placed = dict(stored_tensors(model))
     config = _config(model, layers, placed)

@@ -90,9 +90,13 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Any]:
         ("qwen35", (2, 3, 4, 6), {}),
         ("qwen35moe", (5, 7, 8), {"layers": 8}),
         ("qwen3next", (1, 5, 6), {"tied": False}),
-        ("gemma2", (1, 45, 46), {"layers": 46}),  # these three are cut for their qspec only
-        ("gemma3", (5, 61, 62), {"layers": 62}),
-        ("exaone4", (3, 63, 64), {"layers": 64}),
+        (
+            "gemma2",
+            (1, 45, 46),
+            {"layers": 46, "heads": 2},
+        ),  # as in the 27B models, which scale their attention otherwise
+        ("gemma3", (5, 61, 62), {"layers": 62, "heads": 2}),
+        ("exaone4", (3, 63, 64), {"layers": 64}),  # cut for its qspec only
     ],
 )
 def test_slices_equal_the_whole(tmp_path: Path, architecture: str, ends: tuple[int, ...], more: dict[str, Any]) -> None:

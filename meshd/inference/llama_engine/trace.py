@@ -1,0 +1,192 @@
+"""Reads the graph that llama.cpp builds for a slice, without computing it: its caches, its named nodes, and its fingerprints.
+
+A node's *fingerprint* is a Merkle hash of its operator, its parameters, its shape and its operands. Weights and caches count by
+their names in the whole model, inputs by their contents. Nodes with equal fingerprints compute equal bits. Fingerprints mean
+something within one process only. Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.graph import LOGITS
+from meshd.inference.llama_engine.library import Context, Model, logged
+from meshd.inference.llama_engine.slices import GgufSlice
+from meshd.models.gguf.architectures import Survey
+
+FINAL_NORM: Final = "result_norm"
+"""The library's name for what enters the head."""
+
+_CELLS, _SEQUENCES = 256, 2
+_INPUT: Final = 1  # a tensor's flag
+_CACHE: Final = 0  # the usage of a buffer that has neither weights nor a pass's results
+_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")  # of the block, in a weight's or a cache's name
+_WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
+
+
+@contextlib.contextmanager
+def traced(piece: GgufSlice, tokens: Sequence[int]) -> Iterator[GraphTrace]:
+    """The graph of one pass of ``tokens`` through ``piece``."""
+    with contextlib.closing(Model(piece)) as model, contextlib.closing(CpuBackend(1)) as backend:
+        if fault := model.why_no_decoder:
+            raise ModelRefused(fault)
+        with logged() as lines:
+            context = Context(
+                model, cells=_CELLS, sessions=_SEQUENCES, rows=len(tokens), threads=1, kv_type=F16, backend=backend
+            )
+        # Only the library's log says which layers are in its cache for sliding windows.
+        windowed = _WINDOWED.findall("".join(re.split(r"creating +SWA", "\n".join(lines))[1:]))
+        with contextlib.closing(context):
+            yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)
+
+
+class GraphTrace:
+    """``nodes`` of a pass of ``rows`` rows, in order and by address. The blocks in ``windowed`` have a window of ``span``."""
+
+    def __init__(self, nodes: Mapping[int, GgmlTensor], rows: int, windowed: Collection[int], span: int) -> None:
+        self.span = span
+        self._nodes, self._rows, self._windowed = nodes, rows, windowed
+        self._sources = {address: list(filter(None, node.src)) for address, node in nodes.items()}
+        self._leaves = {
+            source: GgmlTensor.from_address(source)
+            for sources in self._sources.values()
+            for source in sources
+            if source not in nodes
+        }
+        usage = function("backend_buffer_get_usage", ctypes.c_int, ctypes.c_void_p)
+        self._caches = {at: leaf for at, leaf in self._leaves.items() if leaf.buffer and usage(leaf.buffer) == _CACHE}
+        names = Counter(node.name for node in nodes.values())
+        self._named = {node.name.decode(): address for address, node in nodes.items() if names[node.name] == 1}
+
+    # --- what the graph has -------------------------------------------------------------------------------------------
+
+    def memory(self, layers: int) -> Survey:
+        """A survey with the sizes of the caches. Those of further passes through the layers count for the last one."""
+        if not self._caches:
+            raise ModelRefused("it keeps nothing of earlier tokens, so it writes no text")
+        cached, states = [0] * layers, [0] * layers
+        for cache in self._caches.values():
+            layer, size = min(_block_of(cache, layers), layers - 1), cache.nb[3] * cache.ne[3]
+            if cache.type == F32:
+                states[layer] += size // _SEQUENCES
+            else:
+                cached[layer] += -(-size // (2 * _CELLS))
+        windowed = tuple(layer for layer in sorted(self._windowed) if layer < layers)
+        return Survey(tuple(cached), tuple(states), windowed, self.span)
+
+    def has(self, *names: str) -> bool:
+        """Whether exactly one node has each of these names."""
+        return all(name in self._named for name in names)
+
+    def lookup(self, width: int) -> str:
+        """The name of the token table's rows."""
+        for name in self._rows_of(width):
+            if self._is_lookup(self._nodes[self._named[name]]):
+                return name
+        raise ModelRefused("it does not begin with the rows of its token table")
+
+    def require_head(self, width: int, vocabulary: int) -> None:
+        """Refuse a model whose result is not a logit for each token of its table."""
+        if FINAL_NORM not in self._rows_of(width) or LOGITS not in self._rows_of(vocabulary):
+            raise ModelRefused("it does not end with a logit for each of its tokens, so it writes no text")
+
+    def embedding(self, width: int) -> str:
+        """The name of what enters the first layer: the last rows that no layer has touched and that two nodes read, as a
+        residual connection does. Empty if there are none."""
+        touched = {at for at, leaf in self._leaves.items() if leaf.name.startswith(b"blk.")} | self._caches.keys()
+        for address, sources in self._sources.items():
+            if not touched.isdisjoint(sources):
+                touched.add(address)
+        readers = Counter(source for sources in self._sources.values() for source in sources)
+        names = [name for name in self._rows_of(width) if self._named[name] not in touched]
+        return next((name for name in reversed(names) if readers[self._named[name]] > 1), "")
+
+    def layer_output(self, layers: int, width: int) -> str:
+        """The name that the results of all layers have before their number. Empty if there is none."""
+        rows = self._rows_of(width)
+        names = [name.removesuffix("-0") for name in rows if name.endswith("-0")][-1:]
+        return next((name for name in ("l_out", *names) if all(f"{name}-{n}" in rows for n in range(layers))), "")
+
+    def _rows_of(self, width: int) -> dict[str, None]:
+        """The names of the nodes that hold one row of ``width`` for each token, in order."""
+        form = F32, [width, self._rows, 1, 1]
+        return {name: None for name, at in self._named.items() if (self._nodes[at].type, self._nodes[at].ne[:]) == form}
+
+    def _is_lookup(self, node: GgmlTensor) -> bool:
+        return bool(node.op == operator("GET_ROWS") and node.source(0).name == b"token_embd.weight")
+
+    # --- fingerprints -------------------------------------------------------------------------------------------------
+
+    def fingerprint_of_all(self) -> int:
+        """One fingerprint of the whole graph."""
+        return hash((*self._fingerprints({}, (), ()).values(),))
+
+    def fingerprints(
+        self, output: str, blocks: Sequence[int], real: range, entry: str = "", absent: Collection[str] = ()
+    ) -> list[int]:
+        """The fingerprint of each ``real`` block, as a function of its input and with its writes to caches; then the head's.
+
+        ``blocks`` are the model's layers that the blocks stand for, and ``output`` names their results. Rows enter the first one
+        as ``entry``, or else as the table's rows. The weights in ``absent`` are not there.
+        """
+        names = [f"{output}-{block}" for block in range(real.stop)]
+        if not self.has(*names, LOGITS):
+            return []
+        given = {self._named[name]: blocks[real.start] + 1 + at - real.start for at, name in enumerate(names)}
+        if entry and not real.start:
+            given[self._named[entry]] = blocks[0]
+        found = self._fingerprints(given, blocks, absent)
+        writes: dict[int, set[int]] = {block: set() for block in real}
+        for address, node in self._nodes.items():
+            if node.view_src in self._caches and len(self._sources[address]) > 1:
+                writes.get(_block_of(self._caches[node.view_src], -1), set()).add(found[address])
+        layers = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
+        return [*layers, found[self._named[LOGITS]]]
+
+    def _fingerprints(self, given: Mapping[int, int], blocks: Sequence[int], absent: Collection[str]) -> dict[int, int]:
+        """Each node's. For its readers, a node in ``given`` is just the input of that layer."""
+        seen = {address: self._leaf(address, blocks, absent) for address in self._leaves}
+        found: dict[int, int] = {}
+        get_rows = operator("GET_ROWS")
+        for address, node in self._nodes.items():
+            sources = self._sources[address]
+            if self._is_lookup(node):
+                found[address] = hash("lookup")
+            elif node.op == get_rows and node.source(1).name == b"out_ids":  # only a last layer selects rows
+                found[address] = seen[sources[0]]
+            else:
+                operands = (seen[source] for source in sources)
+                found[address] = hash((node.op, bytes(node.op_params), _form(node), *operands))
+            seen[address] = hash(("input", given[address])) if address in given else found[address]
+        return found
+
+    def _leaf(self, address: int, blocks: Sequence[int], absent: Collection[str]) -> int:
+        leaf = self._leaves[address]
+        name, block = leaf.name.decode(), _block_of(leaf, -1)
+        if leaf.flags & _INPUT:
+            return hash((_form(leaf), _contents(leaf) if name not in ("inp_embd", "inp_mixed_embd") else b""))
+        if 0 <= block < len(blocks):
+            name = _NUMBER.sub(str(blocks[block]), name)
+        if name == "token_embd.weight" or name.startswith("leaf_"):  # a table may be a hole of another type
+            return hash((leaf.ne[0], leaf.ne[1]))
+        return hash((name, _form(leaf), name in absent, address in self._caches and block in self._windowed))
+
+
+def _form(tensor: GgmlTensor) -> tuple[int, bytes, bytes]:
+    return tensor.type, bytes(tensor.ne), bytes(tensor.nb)
+
+
+def _contents(tensor: GgmlTensor) -> bytes:
+    return ctypes.string_at(tensor.data, tensor.nb[3] * tensor.ne[3]) if tensor.data else b""
+
+
+def _block_of(tensor: GgmlTensor, default: int) -> int:
+    number = _NUMBER.search(tensor.name.decode())
+    return int(number[0]) if number else default

@@ -1,0 +1,48 @@
+"""Has llama.cpp survey a GGUF model by its header, before any weight is fetched (`inference/llama_engine/survey.py`).
+
+The library ends its process at some models and at some cuts. So it runs in a child, which reports each result as soon as it has
+one; the last report counts. Errors: ModelRefused naming the architecture.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from meshd.errors import ModelRefused
+from meshd.models.gguf.architectures import Survey
+from meshd.models.gguf.keep import needs_survey
+from meshd.models.gguf.reader import Gguf
+
+_LIMIT_S: Final = 900.0  # a large model takes seconds, on a small board a minute
+
+
+def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
+    """The survey of ``model``, whose config is in ``folder``. None if it needs none."""
+    if not needs_survey(model):
+        return None
+    command = [sys.executable, "-m", "meshd.inference.llama_engine.survey", str(folder)]
+    refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
+    if importlib.util.find_spec("llama_cpp") is None:
+        raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")
+    try:
+        child = subprocess.run(command, input=header_of(model), capture_output=True, timeout=_LIMIT_S, check=False)  # noqa: S603  no shell, our own module
+    except subprocess.TimeoutExpired:
+        raise ModelRefused(f"{refusal}: llama.cpp has not built it within {_LIMIT_S:.0f} s") from None
+    if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
+        return msgspec.json.decode(reports[-1], type=Survey)
+    said = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
+    raise ModelRefused(f"{refusal}: {said[-1] if child.returncode == 1 else f'llama.cpp stops at it ({said[0]})'}")
+
+
+def header_of(model: Gguf) -> bytes:
+    """The metadata without the vocabulary, and each tensor's type and shape."""
+    keys = (key for key in model.metadata if not key.startswith(("tokenizer.", "split.", "general.alignment")))
+    metadata = {key: (model.types[key], model.metadata[key]) for key in keys}
+    return json.dumps([metadata, {tensor.name: (tensor.kind, tensor.shape) for tensor in model.tensors}]).encode()

@@ -1,0 +1,78 @@
+"""Puts the stages of any GGUF model through what a room does to them, and compares every logit with llama.cpp's own."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.stage import Item
+from meshd.models.gguf.architectures import stride_of
+from meshd.models.manifest import read_facts, read_manifest
+from meshd.vocabulary import MB, LayerRange
+from tests.models.tiny_gguf import whole_logits
+
+PROMPT = 70
+IDS, OTHERS = np.random.default_rng(3).integers(3, 100, (2, PROMPT + 12))
+
+
+def assert_exact(source: Path, folder: Path, edges: list[int] | None = None) -> None:
+    """``folder`` has the stored ``source``. It is cut at ``edges``, by default at up to three of its boundaries."""
+    truth = whole_logits(source, IDS.tolist(), prompt=PROMPT)
+    assert np.isfinite(truth).all()
+    legal = read_manifest(folder).spec.boundaries(stride_of(read_facts(folder).values))
+    edges = edges or sorted({*legal[:3], *legal[-2:]})
+    stages = [LlamaStage(folder, LayerRange(*ends), threads=1, kv_bytes=256 * MB) for ends in pairwise(edges)]
+    for stage in stages:
+        stage.measure()
+
+    def session():
+        return [stage.state(stage.layers) for stage in stages]
+
+    def step(end, *sessions):
+        """The first session has `IDS`. Returns its logits up to ``end``, and where they begin."""
+        starts = [min(state.have for state in states) for states in sessions]
+        rows = [(OTHERS if number else IDS)[start:end] for number, start in enumerate(starts)]
+        for at, stage in enumerate(stages):
+            given = zip(sessions, starts, rows, strict=True)
+            items = [Item(states[at], start, len(part), len(part), PROMPT, part) for states, start, part in given]
+            rows = stage.step(stage.layers, items, logits=True)
+        return rows[0], starts[0]
+
+    def check(what, end, *sessions):
+        logits, start = step(end, *sessions)
+        np.testing.assert_array_equal(logits, truth[start:end], what)
+
+    ours, company = session(), session()
+    step(64, company)
+    check("the prompt", PROMPT, ours)
+    check("beside another", PROMPT + 1, ours, company)
+    check("in one batch", PROMPT + 2, ours, company)
+    check("several rows", PROMPT + 6, ours, company)
+    del company
+    for stage, state in zip(stages, ours, strict=True):
+        state.truncate(PROMPT)
+        stage.rest()
+    check("after a rejected draft", PROMPT + 7, ours)
+    for number, disturb in enumerate((lambda pool: pool.make_room(1), lambda pool: pool._resize(2 * pool.cells)), 8):
+        for stage in stages:
+            disturb(stage._segments.first.pool)
+        check("in a pool that was compacted or enlarged", PROMPT + number, ours)
+    forked = session()
+    for state, original in zip(forked, ours, strict=True):
+        state.copy_from(original, 64)
+    check("from a cached prefix", PROMPT + 10, forked)
+    if all(stage.layout for stage in stages):
+        check("from a copy", PROMPT + 12, list(map(copy_of, stages, ours)))
+    for stage in stages:
+        stage.close()
+
+
+def copy_of(stage, original):
+    state, rows = stage.state(stage.layers), stage.read_rows(original, stage.layers, 0, original.have)
+    snapshots = stage.snapshots(original) if stage.checkpoints else [b""] * len(stage.layers)
+    stage.write_rows(state, [replace(rows, snapshots=snapshots)], original.have)
+    return state

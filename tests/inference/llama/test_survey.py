@@ -1,0 +1,87 @@
+"""Models that the table of architectures does not cover: the library's graphs say whether they are cut or stay whole."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.errors import BadTensor, ModelRefused  # after the check for the extra
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.record_qspec import record
+from meshd.models.manifest import MANIFEST_FILE, parse_manifest_untrusted
+from meshd.models.pull import pull
+from meshd.models.qspec import QspecFile
+from meshd.models.store import ModelStore
+from meshd.vocabulary import MB, LayerRange
+from tests.inference.llama.exactness import assert_exact
+from tests.models.tiny_gguf import HIDDEN, KV_HEADS, WIDTH, tiny_gguf
+
+pytestmark = pytest.mark.gguf
+
+KV = 2 * KV_HEADS * WIDTH
+
+
+def pulled(folder, architecture, **more):
+    source = tiny_gguf(folder / "tiny.gguf", architecture, **more)
+    return source, pull(str(source), ModelStore.under(folder), quantised=True)
+
+
+@pytest.fixture(scope="module")
+def uncut(tmp_path_factory):
+    """As in Gemma 4 E2B, its last layers read the cache of earlier ones."""
+    return pulled(tmp_path_factory.mktemp("uncut"), "gemma4", shared_kv=3)
+
+
+@pytest.mark.parametrize(
+    ("architecture", "stride", "cached", "state"),
+    [
+        ("gpt2", 1, 2 * HIDDEN, 0),
+        ("mamba", 1, 0, 4 * 2 * HIDDEN * (WIDTH + 3)),
+        ("minicpm", 3, KV, 0),  # the library scales its residuals by the number of layers
+    ],
+)
+def test_it_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride, cached, state):
+    source, model = pulled(tmp_path, architecture, layers=3)
+    survey = model.manifest.survey
+    assert (model.stride, survey.cached, survey.states) == (stride, (cached,) * 3, (state,) * 3)
+    assert_exact(source, model.path)
+
+
+def test_layers_that_share_a_cache_stay_together(uncut):
+    source, model = uncut
+    survey = model.manifest.survey
+    assert (model.stride, survey.cached, survey.windowed, survey.span) == (6, (KV, KV, KV, 0, 0, 0), (0, 1), 16)
+    assert_exact(source, model.path)
+    with pytest.raises(ModelRefused, match="'gemma4' runs only whole"):
+        LlamaStage(model.path, LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
+
+
+def test_an_uncut_model_is_proven_by_its_last_rows_and_takes_only_ids(uncut):
+    _, model = uncut
+    qspec = QspecFile(record(model.path), model.spec)
+    stage, ids = LlamaStage(model.path, model.spec.whole, threads=1, kv_bytes=32 * MB), np.array(qspec.golden[0].ids)
+    wanted = np.frombuffer(qspec.rows(0, 6, 0, len(ids)), np.float32)
+    error = np.linalg.norm(stage.forward(stage.layers, ids).ravel() - wanted) / np.linalg.norm(wanted)
+    assert 0 < error < 2 * qspec.noise[1][-1] < 0.2
+    with pytest.raises(BadTensor, match="takes token ids"):
+        stage.forward(stage.layers, stage.embed(ids))
+    stage.close()
+
+
+@pytest.mark.parametrize("damage", [{"cached": [1]}, {"stride": 6}, {"windowed": [6]}, {"span": -1}, {"lookup": 3}])
+def test_a_survey_has_a_format_that_earlier_versions_refuse_and_is_checked(uncut, damage):
+    document = json.loads((uncut[1].path / MANIFEST_FILE).read_text())
+    assert document["format"] == 3
+    with pytest.raises(ModelRefused, match="damaged"):
+        parse_manifest_untrusted(json.dumps(document | {"survey": document["survey"] | damage}).encode())
+
+
+@pytest.mark.parametrize(("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "unknown model arch")])
+def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, architecture, why):
+    with pytest.raises(ModelRefused, match=f"'{architecture}' cannot be run: .*{why}"):
+        pulled(tmp_path, architecture, layers=1)
+    assert not ModelStore.under(tmp_path).names()
