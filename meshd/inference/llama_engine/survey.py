@@ -24,7 +24,7 @@ import msgspec
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.slices import GgufSlice, Part, cut_slice, without_tokenizer
-from meshd.inference.llama_engine.trace import FINAL_NORM, traced
+from meshd.inference.llama_engine.trace import traced
 from meshd.inference.llama_engine.weights import can_fill
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
 from meshd.models.spec import dissect
@@ -53,10 +53,10 @@ class _Surveyor:
         """The survey of the uncut model, and then a better one if there is any. Raises ModelRefused."""
         with traced(self._original, _TOKENS) as whole:
             width = self._config["hidden_size"]
-            uncut = replace(whole.memory(self._count), lookup=whole.lookup(width), output=FINAL_NORM)
-            whole.require_head(width, self._config["vocab_size"])
             logits = whole.fingerprint_of_all()
             embedding, output = whole.embedding(width), whole.layer_output(self._count, width)
+            last = whole.head_input(width, self._config["vocab_size"], f"{output}-{self._count - 1}")
+            uncut = replace(whole.memory(self._count), lookup=whole.lookup(width), output=last)
             layers = whole.fingerprints(output, range(self._count), range(self._count)) if output else []
         with traced(self._slice(uncut, LayerRange(0, self._count)), _TOKENS) as stored:
             if stored.fingerprint_of_all() != logits:

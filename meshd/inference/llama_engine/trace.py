@@ -15,15 +15,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph import LOGITS
 from meshd.inference.llama_engine.library import Context, Model, logged
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.models.gguf.architectures import Survey
 
-FINAL_NORM: Final = "result_norm"
-"""The library's name for what enters the head."""
-
+_FINAL_NORM: Final = "result_norm"
 _CELLS, _SEQUENCES = 256, 2
 _INPUT: Final = 1  # a tensor's flag
 _CACHE: Final = 0  # the usage of a buffer that has neither weights nor a pass's results
@@ -45,6 +43,7 @@ def traced(piece: GgufSlice, tokens: Sequence[int]) -> Iterator[GraphTrace]:
         windowed = _WINDOWED.findall("".join(re.split(r"creating +SWA", "\n".join(lines))[1:]))
         with contextlib.closing(context):
             yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)
+            context.share(0, 1, 1, 2)  # as every pool does; at some kinds of cache the library ends the process
 
 
 class GraphTrace:
@@ -53,7 +52,7 @@ class GraphTrace:
     def __init__(self, nodes: Mapping[int, GgmlTensor], rows: int, windowed: Collection[int], span: int) -> None:
         self.span = span
         self._nodes, self._rows, self._windowed = nodes, rows, windowed
-        self._sources = {address: list(filter(None, node.src)) for address, node in nodes.items()}
+        self._sources = {at: [each for each in node.src if each and each != at] for at, node in nodes.items()}
         self._leaves = {
             source: GgmlTensor.from_address(source)
             for sources in self._sources.values()
@@ -92,10 +91,12 @@ class GraphTrace:
                 return name
         raise ModelRefused("it does not begin with the rows of its token table")
 
-    def require_head(self, width: int, vocabulary: int) -> None:
-        """Refuse a model whose result is not a logit for each token of its table."""
-        if FINAL_NORM not in self._rows_of(width) or LOGITS not in self._rows_of(vocabulary):
+    def head_input(self, width: int, vocabulary: int, last_output: str) -> str:
+        """The name of what enters the head. Refuses a model whose result is not a logit for each token of its table."""
+        names = [name for name in (_FINAL_NORM, last_output) if name in self._rows_of(width)]
+        if not names or LOGITS not in self._rows_of(vocabulary):
             raise ModelRefused("it does not end with a logit for each of its tokens, so it writes no text")
+        return names[0]
 
     def embedding(self, width: int) -> str:
         """The name of what enters the first layer: the last rows that no layer has touched and that two nodes read, as a
@@ -116,8 +117,10 @@ class GraphTrace:
 
     def _rows_of(self, width: int) -> dict[str, None]:
         """The names of the nodes that hold one row of ``width`` for each token, in order."""
-        form = F32, [width, self._rows, 1, 1]
-        return {name: None for name, at in self._named.items() if (self._nodes[at].type, self._nodes[at].ne[:]) == form}
+        form, nodes = (F32, [width, self._rows, 1, 1], 4 * width), self._nodes
+        return {
+            name: None for name, at in self._named.items() if (nodes[at].type, nodes[at].ne[:], nodes[at].nb[1]) == form
+        }
 
     def _is_lookup(self, node: GgmlTensor) -> bool:
         return bool(node.op == operator("GET_ROWS") and node.source(0).name == b"token_embd.weight")
@@ -126,7 +129,8 @@ class GraphTrace:
 
     def fingerprint_of_all(self) -> int:
         """One fingerprint of the whole graph."""
-        return hash((*self._fingerprints({}, (), ()).values(),))
+        found = self._fingerprints({}, (), ())
+        return hash(tuple(found[address] for address, node in self._nodes.items() if node.flags & COMPUTE))
 
     def fingerprints(
         self, output: str, blocks: Sequence[int], real: range, entry: str = "", absent: Collection[str] = ()
@@ -171,7 +175,7 @@ class GraphTrace:
         leaf = self._leaves[address]
         name, block = leaf.name.decode(), _block_of(leaf, -1)
         if leaf.flags & _INPUT:
-            return hash((_form(leaf), _contents(leaf) if name not in ("inp_embd", "inp_mixed_embd") else b""))
+            return hash((_form(leaf), _contents(leaf)))
         if 0 <= block < len(blocks):
             name = _NUMBER.sub(str(blocks[block]), name)
         if name == "token_embd.weight" or name.startswith("leaf_"):  # a table may be a hole of another type

@@ -324,6 +324,12 @@ class GgufFacts:
         return {key: value for key, (_, value) in self.metadata.items()} | {_SURVEY: self.survey}
 
 
+def _from_json(kind: str, value: Any) -> Any:
+    if not kind.startswith("FLOAT"):
+        return value
+    return list(map(float, value)) if isinstance(value, list) else float(value)
+
+
 def facts_of(config: Mapping[str, Any], survey: Survey | None) -> GgufFacts | None:
     """The GGUF facts in a stored config and manifest; None for other formats. Raises ModelRefused if they are damaged."""
     section = config.get(SECTION)
@@ -333,7 +339,7 @@ def facts_of(config: Mapping[str, Any], survey: Survey | None) -> GgufFacts | No
         facts = GgufFacts(
             dtype=section["dtype"],
             quantisation=str(section["quantization"]),
-            metadata={key: (str(kind), value) for key, (kind, value) in section["metadata"].items()},
+            metadata={key: (str(kind), _from_json(kind, value)) for key, (kind, value) in section["metadata"].items()},
             types=dict(section["types"]),
             shared={name: (str(kind), bytes.fromhex(data)) for name, (kind, data) in section["shared"].items()},
             survey=survey,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate
-from math import prod
+from math import isfinite, prod
 from pathlib import Path
 from typing import Any, Final
 
@@ -147,7 +147,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
             "dtype": (dtype := max(sizes, key=lambda kind: (sizes[kind], kind))),
             "quantization": _quantisation(metadata) or dtype,
             "metadata": {
-                key: [model.types[key], value]
+                key: [model.types[key], _as_json(value)]
                 for key, value in metadata.items()
                 if key.startswith((*_KEPT, f"{name}."))
             },
@@ -155,6 +155,13 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
             "shared": dict(_shared(model)),
         },
     }
+
+
+def _as_json(value: Any) -> Any:
+    """JSON has no infinity, so that becomes text."""
+    if isinstance(value, list):
+        return list(map(_as_json, value))
+    return str(value) if isinstance(value, float) and not isfinite(value) else value
 
 
 def _quantisation(metadata: Mapping[str, Any]) -> str | None:

@@ -38,7 +38,9 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
         return msgspec.json.decode(reports[-1], type=Survey)
     said = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
-    raise ModelRefused(f"{refusal}: {said[-1] if child.returncode == 1 else f'llama.cpp stops at it ({said[0]})'}")
+    if child.returncode == 1:
+        raise ModelRefused(f"{refusal}: {said[-1]}")
+    raise ModelRefused(f"{refusal}: llama.cpp cannot do with it what meshd needs ({said[0].rpartition('/')[2]})")
 
 
 def header_of(model: Gguf) -> bytes:

@@ -73,6 +73,6 @@ def assert_exact(source: Path, folder: Path, edges: list[int] | None = None) -> 
 
 def copy_of(stage, original):
     state, rows = stage.state(stage.layers), stage.read_rows(original, stage.layers, 0, original.have)
-    snapshots = stage.snapshots(original) if stage.checkpoints else [b""] * len(stage.layers)
+    snapshots = stage.snapshots(original, original.have) if stage.checkpoints else [b""] * len(stage.layers)
     stage.write_rows(state, [replace(rows, snapshots=snapshots)], original.have)
     return state
