@@ -472,6 +472,7 @@ class Entry:
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
         if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
             request = replace(request, answers=None)
+        drafted = drafted and not request.pictures  # a source would guess the ids of their rows
         sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
         drafts = [begun for source in sources if (begun := source(request, wake))]
         core = Session(

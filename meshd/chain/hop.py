@@ -51,6 +51,7 @@ from meshd.chain.messages import (
 )
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
+from meshd.inference.pictures import Spans, cut_after
 from meshd.inference.schedule import same_ids
 from meshd.vocabulary import LayerRange, NodeId, Route
 
@@ -119,10 +120,11 @@ NEED_ROWS: Final = 16 * FILL_ROWS  # per Need: its fills are sent at once and mu
 NEED_AGAIN_S: Final = 1.0  # first retry of an unanswered Need; exponential backoff
 
 
-def fill_pieces(need: Need) -> list[tuple[int, int]]:
+def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
     """The start and length of each fill. They end on a fixed grid, because a block that is cut would round differently."""
     grid = range(need.have - need.have % FILL_ROWS + FILL_ROWS, need.upto, FILL_ROWS)
-    return [(start, end - start) for start, end in pairwise([need.have, *grid, need.upto])]
+    edges = {need.have, *(min(cut_after(spans, edge), need.upto) for edge in grid), need.upto}
+    return [(start, end - start) for start, end in pairwise(sorted(edges))]
 
 
 def _continuation(step: Step, ran: Ran) -> tuple[int, int] | None:
@@ -391,7 +393,7 @@ class HopSession:
         size = len(rows) // (need.upto - need.have)
         return [
             Send(source, Fill(need.session, need.attempt, need.seq, need.layers, start, n, rows[a : a + n * size]))
-            for start, n in fill_pieces(need)
+            for start, n in fill_pieces(need, self._latest.plan.spans)
             for a in [(start - need.have) * size]
         ]
 
@@ -533,6 +535,7 @@ class HopSession:
             history=step.history if last else (),
             guessed=len(step.guess),
             answers=plan.answers if step.start < plan.prompt_len else (),
+            spans=plan.spans,
         )
         if last and (guide := step.guide) is not None:
             run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
@@ -550,6 +553,7 @@ class HopSession:
             rows=fill.rows,
             reserve_tokens=shape.reserve_tokens,
             answers=shape.plan.answers,
+            spans=shape.plan.spans,
         )
         return self._start(fill, run)
 
@@ -620,7 +624,7 @@ class HopSession:
         if want.next >= want.upto:  # the rows turned out to be held in the meantime
             self._want = None
             return self._go(now)
-        want.asked = min(want.upto, want.next - want.next % FILL_ROWS + NEED_ROWS)
+        want.asked = min(want.upto, cut_after(self._latest.plan.spans, want.next - want.next % FILL_ROWS + NEED_ROWS))
         return [Send(want.source, Need(self.session, *want.key, self.layers, want.next, want.origin, want.asked))]
 
     def _read(self, need: Need, source: NodeId) -> ReadLog:

@@ -32,6 +32,7 @@ from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, Sampling
+from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers
 from meshd.links.codec import (
     Count,
@@ -89,6 +90,7 @@ class Plan(Struct, frozen=True, dict=True):
     rank: _Rank = 0
     queues: bool = False
     answers: Answers = ()
+    spans: Spans = ()  # of the prompt's pictures
 
     @cached_property
     def onward(self) -> Plan:
@@ -101,7 +103,7 @@ class Plan(Struct, frozen=True, dict=True):
         fields = {
             name: value
             for name, value in structs.asdict(self).items()
-            if value or name not in ("rank", "queues", "answers")
+            if value or name not in ("rank", "queues", "answers", "spans")
         }
         return pack({**fields, "route": [_flat(hop) for hop in self.route]})
 

@@ -57,6 +57,7 @@ from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice
+from meshd.inference.pictures import cut_after, cut_before
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
@@ -500,7 +501,8 @@ class Session:
 
     def _begin_warm(self, opening: PrefixLookup, now: float) -> list[Effect]:
         """Start after the common cached prefix. A replacement that has less is filled as usual."""
-        self._acked, self.cached = opening.cached_tokens, min(opening.cached_tokens, self._steps.prompt_len)
+        self._acked = cut_before(self._steps.spans, opening.cached_tokens)
+        self.cached = min(self._acked, self._steps.prompt_len)
         self._warm = frozenset(opening.places)
         return self._begin(self._current.route, tuple(opening.inexact), now)
 
@@ -533,6 +535,7 @@ class Session:
         effects = self._verify(attempt)
         while attempt.sent < min(len(self.ids), self._acked + WINDOW_ROWS) and self.pipeline.window(attempt, now):
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
+            n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
             effects.append(self._step(attempt, attempt.sent, n, now))
         while not (self._prepared and self._prepared.ready) and (guess := self.pipeline.follow(attempt)):
             effects.append(self._step(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))

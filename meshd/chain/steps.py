@@ -142,6 +142,8 @@ class StepBuilder:
         self.prompt_len = len(request.prompt)
         self.answers = request.answers or ()
         self.chat = request.answers is not None and request.sticky
+        self.spans = request.pictures.spans
+        self._pictures = request.pictures
         self._max_tokens = request.max_tokens
         self.eos_ids = request.eos_ids
         self._sampling = request.sampling
@@ -204,8 +206,16 @@ class StepBuilder:
     def fill(self, need: Need) -> list[Fill]:
         """The ids that hop 0 lacks."""
         return [
-            Fill(need.session, need.attempt, need.seq, need.layers, start, n, pack_ids(self.ids[start : start + n]))
-            for start, n in fill_pieces(need)
+            Fill(
+                need.session,
+                need.attempt,
+                need.seq,
+                need.layers,
+                start,
+                n,
+                self._rows(self.ids[start : start + n], start),
+            )
+            for start, n in fill_pieces(need, self.spans)
         ]
 
     def score(self, reply: Reply) -> bool:
@@ -269,11 +279,15 @@ class StepBuilder:
             remaining_ms=max(1, int(remaining_s * 1000.0)),
             reserve_tokens=self._reserve(start + len(ids)),
             history=(*self.ids[self.prompt_len :], *assumed) if needs_history else (),
-            rows=pack_ids(ids),
+            rows=self._rows(ids, start),
             guess=guess,
             recent=tuple(self.ids[doubted:final]) if doubted < self._guessed.stop else (),
             guide=guide,
         )
+
+    def _rows(self, ids: list[int], start: int) -> bytes:
+        """What hop 0 gets for the ``ids`` from ``start`` on."""
+        return pack_ids(ids) + self._pictures.rows(start, start + len(ids)) if self._pictures else pack_ids(ids)
 
     def _guide(self, exit_hop: Hop, assumed: tuple[int, ...], targets: tuple[int, ...]) -> Guide:
         known = self.guided.get(exit_hop, 0)
@@ -296,6 +310,7 @@ class StepBuilder:
                 rank=self._rank,
                 queues=self.queues,
                 answers=self.answers,
+                spans=self.spans,
             )
         return self._planned
 
