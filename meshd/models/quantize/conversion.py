@@ -23,6 +23,7 @@ from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.gguf.reader import Gguf, GgufTensor
 from meshd.models.gguf.tokenizer import Json
 from meshd.models.quantize.mixtures import Build, tensor_type
+from meshd.models.quantize.projector import language_config, language_tensors
 from meshd.models.quantize.vocabulary import Keys, vocabulary_keys
 from meshd.models.spec import refuse_unsafe
 from meshd.models.tokenizer_json import read_json
@@ -83,9 +84,10 @@ def plan_conversion(
 ) -> Conversion:
     """The conversion of a checkpoint whose small files are in ``folder``. Its headers are read once those are accepted.
     ``scratch`` gets the one tensor that is computed from the config."""
-    config = _Config(read_json(folder / "config.json"))
+    given = read_json(folder / "config.json")
+    config = _Config(language_config(given))
     keys = _sampling_keys(folder) | vocabulary_keys(folder, config.given, config.count("vocab_size"))
-    return plan_weights(config.given, read_headers, mixture, scratch, keys)
+    return plan_weights(config.given, lambda: language_tensors(given, read_headers()), mixture, scratch, keys)
 
 
 def plan_weights(
