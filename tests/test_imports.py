@@ -33,6 +33,7 @@ PURE = [
         "api.dialects.": "request reply anthropic ollama responses",
         "models.": "quantize.mixtures",
         "invites.": "messages exchange link table",
+        "vision.": "messages cache",
         "room_list.": "messages table",
         "client.": "entries answer",
         "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
@@ -58,6 +59,7 @@ DAEMON_MUST_NOT_LOAD = [
     "safetensors",
     "tokenizers",
     "llguidance",
+    "PIL",
 ]
 
 # package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
@@ -81,6 +83,7 @@ ALLOWED = {
     "room_list": {"links", "models", "anti_entropy"} | SEAMS,
     "metrics": {"api", "chain", "gossip", "inference"},
     "sharing": {"links", "inference", "models"} | SEAMS,
+    "vision": {"links", "inference", "models"} | SEAMS,
     "system": set(),
     "autostart": set(),
     "fleet": {"install", "identity", "inference", "models"},

@@ -26,6 +26,7 @@ from meshd.errors import NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.draft_sources import DraftService
+from meshd.hosting.load_stage import log_worker_line
 from meshd.hosting.pairing import PairingService
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
@@ -36,6 +37,7 @@ from meshd.models.store import ModelStore
 from meshd.routing.planner import Planner
 from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
+from meshd.vision.service import VisionService
 from meshd.vocabulary import NodeId, Offer, Residence
 
 DRAIN_S: Final = 10.0
@@ -87,6 +89,9 @@ class ModelHost:
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
         self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying, disk=disk)
         self.pairing = PairingService(*common, served=served, config=config)
+        self.vision = VisionService(
+            *common, served=served, threads=config.threads or 0, keep_s=copying.keep_s, log_line=log_worker_line
+        )
         self.serving = ServingService(
             *common,
             config=config,
@@ -108,6 +113,7 @@ class ModelHost:
             "models": ShareServer(store, served).serve,
             "pair": self.pairing.serve,
             "probe": self.admission.serve,
+            "vision": self.vision.serve,
         }
 
     @property
@@ -147,6 +153,7 @@ class ModelHost:
                     nursery.start_soon(self.copies.run)
                     nursery.start_soon(self.pairing.run)
                     nursery.start_soon(self.drafts.run, self.serving)
+                    nursery.start_soon(self.vision.run)
                     nursery.start_soon(serve)
         finally:
             self.closed.set()
@@ -196,7 +203,8 @@ class ModelHost:
                     tokens += len(event.choices)
                 case Started():
                     started = event
-                    self.admission.consider(request.prompt, event.route)
+                    if not request.pictures:  # a spot check sends only ids
+                        self.admission.consider(request.prompt, event.route)
                 case Finished() if started is not None:
                     fields = answer_fields(started, event, tokens, self.roster.directory)
                     self._log.emit("answer", model=self.name, **fields)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.manifest import read_manifest
+from meshd.models.projector import has_projector
 from meshd.models.spec import tensors_of
 from meshd.models.store import LocalModel
 from meshd.sharing.fetch import Fetcher
@@ -60,6 +62,21 @@ class Weights:
             raise
         except MeshdError as error:
             await self._from_source(served, layers, lacking, error)
+
+    async def ensure_projector(self, served: LocalModel, progress: Callable[[float], None]) -> None:
+        """Return when the model's projector is in its folder, undamaged."""
+        folder, record = served.folder, served.projector
+        if folder is None or record is None or await trio.to_thread.run_sync(has_projector, folder, record):
+            return
+        try:
+            await self._fetcher.projector(served.spec.digest, folder, progress)
+        except MeshdError as error:
+            if self._pull is None or isinstance(error, StoreFull | StateError):
+                raise
+            with suppress(LocalError):
+                await self._pull(stored_name(served.spec.name), LayerRange(0, 1))
+            if not await trio.to_thread.run_sync(has_projector, folder, record):
+                raise
 
     async def _from_source(
         self, served: LocalModel, layers: LayerRange, lacking: ModelRefused, why_not: MeshdError

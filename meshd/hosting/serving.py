@@ -277,17 +277,18 @@ class ServingService:
         if self._config.layers is not None:
             settings = election_settings(self._config, served)
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
+        weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
         loader = StageLoader(
             self._config,
             served,
             self.placement,
             nursery,
-            weights=Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica)),
+            weights=weights,
             integrity=self.integrity,
             roster=self._roster,
             kv_bytes=replica.kv_bytes,
         )
-        await replica.run(partial(self._load, self._admission.proving(loader)), self._hand_over, self._epoch)
+        await replica.run(partial(self._load, weights, self._admission.proving(loader)), self._hand_over, self._epoch)
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Stay an entry until the engine is installed (`engine_supply`)."""
@@ -300,9 +301,16 @@ class ServingService:
         self.served.changed.emit()
 
     async def _load(
-        self, load: Loader, layers: LayerRange, generation: int, progress: Callable[[str, float], None]
+        self,
+        weights: Weights,
+        load: Loader,
+        layers: LayerRange,
+        generation: int,
+        progress: Callable[[str, float], None],
     ) -> Engine:
         """Load an engine beside the tokenizer. The node is ready only with both."""
+        if layers.start == 0:
+            await self._load_projector(weights, lambda share: progress("fetching", share))
         async with AsyncExitStack() as on_failure:
             engine = await load(layers, generation, progress)
             on_failure.push_async_callback(engine.aclose)
@@ -310,6 +318,19 @@ class ServingService:
                 await self._found.wait()
             on_failure.pop_all()
         return engine
+
+    async def _load_projector(self, weights: Weights, progress: Callable[[float], None]) -> None:
+        """Without its projector the node still serves text, and computes the pictures that others encode."""
+        served = self.served
+        if served.local is None or served.local.projector is None or served.projector:
+            return
+        try:
+            await weights.ensure_projector(served.local, progress)
+        except MeshdError as error:
+            served.no_projector = f"this node lacks the model's projector, so it encodes no pictures: {error.message}"
+            self._log.emit("failed", level="warning", reason=served.no_projector)
+        else:
+            served.projector, served.no_projector = served.local.projector.sha256, ""
 
     async def _pull_layers(self, replica: Replica, name: str, layers: LayerRange) -> None:
         if not replica.may_pull:

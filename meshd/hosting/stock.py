@@ -32,6 +32,7 @@ def describe(local: LocalModel, given: str = "") -> KnownModel:
         size_bytes,
         spec.context,
         local.quantisation and local.quantisation[:32],
+        sees=local.projector is not None,
         task=local.task,
     )
 

@@ -38,8 +38,9 @@ from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
-from meshd.models.manifest import MANIFEST_FILE, Manifest, as_dtype, read_manifest
+from meshd.models.manifest import MANIFEST_FILE, Manifest, ProjectorRecord, as_dtype, read_manifest
 from meshd.models.names import find_model, nearest_model, without_host
+from meshd.models.projector import with_projector
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
 
@@ -103,13 +104,19 @@ class LocalModel:
     rehearsal: HashModel | None = None
     quantisation: str | None = None
     stride: int = 1  # ranges begin at multiples of this
+    projector: ProjectorRecord | None = None
     embedder: EmbedderSpec | None = None
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
         """A model of the store."""
         return cls(
-            model.spec, model.path, quantisation=model.quantisation, stride=model.stride, embedder=model.embedder
+            model.spec,
+            model.path,
+            quantisation=model.quantisation,
+            stride=model.stride,
+            projector=model.manifest.projector,
+            embedder=model.embedder,
         )
 
     @property
@@ -368,7 +375,7 @@ class ModelStore:
             manifest = read_manifest(path)
         except (MeshdError, OSError):
             return None
-        return StoredModel(name, path, replace(manifest.spec, name=name), manifest)
+        return StoredModel(name, path, replace(with_projector(manifest), name=name), manifest)
 
     def _registry(self) -> dict[str, str]:
         """``name -> folder``. Only folders that this store created are accepted."""

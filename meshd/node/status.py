@@ -45,7 +45,7 @@ class ModelView:
         self._node, self._host = node, host
         self.name, self.sticky, self.rng = host.name, host.config.kv == "sticky", node.rng
         self.chain: Chain = host.chain
-        self.vision: Vision | None = None
+        self.vision: Vision | None = host.vision
 
     def directory(self) -> Directory:
         return self._host.roster.directory

@@ -89,6 +89,7 @@ class Rig:
     facts: NodeFacts = field(default_factory=lambda: NodeFacts(state="ready", name="n1", version="0"))
     engine: Any = None
     pass_on: Any = None
+    vision: Any = None
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     calls: list[str] = field(default_factory=list)
 
@@ -111,6 +112,7 @@ class Rig:
             drain=drain,
             resume=resume,
             pass_on=self.pass_on,
+            vision=self.vision,
             rng=random.Random(7),
         )
 

@@ -1,0 +1,37 @@
+"""Which files a typed question names."""
+
+import base64
+
+import pytest
+
+from meshd.cli.pictures import with_pictures
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a.jpg", "my cat.PNG", "a.jpg.txt"):
+        (tmp_path / name).write_text(name)
+
+
+@pytest.mark.parametrize(
+    ("typed", "names", "text"),
+    [
+        ("What is this? ./a.jpg", ["a.jpg"], "What is this?"),
+        ("What is in a.jpg?", ["a.jpg"], "What is in?"),
+        ("Compare ./a.jpg and './my cat.PNG' please.", ["a.jpg", "my cat.PNG"], "Compare and please."),
+        (r"./my\ cat.PNG Who?", ["my cat.PNG"], "Who?"),
+        ("Describe my cat.PNG.", ["my cat.PNG"], "Describe."),
+    ],
+)
+def test_the_files_are_sent_before_the_rest_of_the_text(typed, names, text):
+    *pictures, said = with_pictures(typed)
+    assert [base64.b64decode(each["image_url"]["url"].partition(",")[2]).decode() for each in pictures] == names
+    assert said == {"type": "text", "text": text}
+
+
+def test_other_names_and_piped_text_stay_text(capsys):
+    assert with_pictures("Is b.jpg in a.jpg.txt?", before="See ./a.jpg") == "See ./a.jpg\n\nIs b.jpg in a.jpg.txt?"
+    assert capsys.readouterr().err == ""
+    assert with_pictures("What is ./b.jpg") == "What is ./b.jpg"
+    assert "there is no file ./b.jpg" in capsys.readouterr().err

@@ -1,0 +1,83 @@
+"""Picture files as people have them, and as attackers make them."""
+
+from contextlib import suppress
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from PIL import Image
+
+from meshd.errors import CallerError
+from meshd.vision.decoder import KEPT_PIXELS, decode
+from tests.vision.tiny import bomb, noise, saved
+
+KINDS = ["PNG", "JPEG", "WEBP", "GIF", "BMP"]
+FILES = {kind: saved(noise(), kind) for kind in KINDS}
+
+
+def first_pixel(data):
+    return tuple(decode(data).rgb[:3])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_format_is_read_and_a_cut_file_is_named(kind):
+    assert first_pixel(saved(Image.new("RGB", (16, 16), (200, 40, 40)), kind)) == pytest.approx((200, 40, 40), abs=3)
+    with pytest.raises(CallerError, match="cut off"):
+        decode(FILES[kind][: len(FILES[kind]) // 2])
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "WEBP", "PNG"])
+def test_a_photo_is_turned_as_its_exif_says(kind):
+    image, exif = Image.new("RGB", (64, 32), "white"), Image.Exif()
+    image.paste("black", (0, 16, 32, 32))
+    exif[0x0112] = 6  # a quarter turn to the right brings the lower left corner up
+    pixels = decode(saved(image, kind, exif=exif))
+    assert (pixels.width, pixels.height) == (32, 64)
+    assert (pixels.rgb[0], pixels.rgb[-1]) == pytest.approx((0, 255), abs=10)
+
+
+@pytest.mark.parametrize(
+    ("image", "kind", "seen"),
+    [
+        (Image.new("RGBA", (8, 8), (0, 0, 0, 0)), "PNG", 255),
+        (Image.new("LA", (8, 8), (0, 0)), "PNG", 255),
+        (Image.new("I;16", (8, 8), 0x8000), "PNG", 128),
+        (Image.new("CMYK", (8, 8), (0, 0, 0, 255)), "JPEG", 0),
+    ],
+)
+def test_other_kinds_of_pixels_look_as_in_a_viewer(image, kind, seen):
+    assert first_pixel(saved(image, kind)) == pytest.approx((seen,) * 3, abs=2)
+
+
+def test_a_photo_of_48_megapixels_is_scaled_down():
+    pixels = decode(saved(Image.new("L", (8000, 6000), 90), "JPEG"))
+    assert 0.99 * KEPT_PIXELS < pixels.width * pixels.height <= KEPT_PIXELS
+    assert pixels.width / pixels.height == pytest.approx(4 / 3, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (bomb(), "100000 x 100000 pixels, and at most 64,000,000"),
+        (saved(Image.new("L", (3000, 1))), "at most 200 times"),
+        (b"\0\0\0\x18ftypheic" + bytes(40), "is HEIC"),
+        (saved(noise(), "TIFF"), "is no PNG"),
+        (b"", "is no PNG"),
+    ],
+    ids=["bomb", "strip", "heic", "tiff", "empty"],
+)
+def test_what_cannot_be_read_is_refused_with_the_cause(data, why):
+    with pytest.raises(CallerError, match=why):
+        decode(data)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@settings(max_examples=150, deadline=None)
+@given(st.sampled_from(KINDS), st.dictionaries(st.integers(0, 200), st.integers(0, 255), max_size=3))
+def test_a_damaged_file_is_read_or_refused(kind, changes):
+    data = bytearray(FILES[kind])
+    for at, byte in changes.items():
+        data[at] = byte
+    with suppress(CallerError):
+        pixels = decode(bytes(data))
+        assert len(pixels.rgb) == 3 * pixels.width * pixels.height > 0
