@@ -68,6 +68,9 @@ def pull(
     chat_template: Annotated[
         Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
     ] = None,
+    mmproj: Annotated[
+        Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this projector for pictures.")
+    ] = None,
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
@@ -77,9 +80,9 @@ def pull(
 
     store = background.store(state_dir(state), models_dir)
     try:
-        variant = Variant.of(stored_as, chat_template)
+        variant = Variant.of(stored_as, chat_template, mmproj)
         if variant is not None and layers is not None:
-            raise UsageError("--name and --chat-template need the whole model, so leave out --layers")
+            raise UsageError("--name, --chat-template and --mmproj need the whole model, so leave out --layers")
         model = fetch(name, store, layers, variant=variant, quantize=quantize)
     except MeshdError as error:
         if as_json:

@@ -45,7 +45,8 @@ from meshd.models.gguf.survey import survey_gguf
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
-from meshd.models.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.manifest import MANIFEST_FILE, ProjectorRecord, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remember_source, repair_from_source
@@ -132,9 +133,21 @@ def pull(
             accept(
                 source.kind == "gguf" or bool(source.tag or source.mixture), _weight_bytes(source, repository, store)
             )
+        # The hub is asked about a stored model only for a revision, such as @main.
+        projectors = ProjectorSource(source, repository, store, tell, warn)
+        held = held and projectors.complete(held, layers, looks_for_new="@" in name)
         if held is None or variant is not None:
             source = replace(source, name=variant.name) if variant is not None and variant.name else source
-            held = _whole(source, held or repository, store, record, tell=tell, warn=warn, settle=settle)
+            held = _whole(
+                source,
+                held or repository,
+                store,
+                record,
+                tell=tell,
+                warn=warn,
+                settle=settle,
+                mmproj=variant.mmproj if variant else None,
+            )
         elif record is not None and layers is None and not held.qspec.is_file():
             # The model was pulled when the device had no engine.
             tell("qspec", 0, 0)
@@ -197,6 +210,7 @@ def _whole(
     tell: Progress,
     warn: Callable[[str], None],
     settle: Callable[[Path], None],
+    mmproj: Path | None,
 ) -> StoredModel:
     """Pull the whole model from its source, or make it of a stored one's files."""
     with store.new_folder() as folder, disk_errors(store.root):
@@ -207,7 +221,12 @@ def _whole(
         else:
             filled = _fill(source, origin, store, folder, tell=tell, settle=settle)
             source = source if origin is None else replace(source, revision=origin.commit)
-        _finish(source, folder, filled, tell, record)
+        if isinstance(origin, StoredModel) and mmproj is None:
+            projector = origin.manifest.projector
+        else:
+            repository = origin if isinstance(origin, HubRepository) else None
+            projector = ProjectorSource(source, repository, store, tell, warn).bring(folder, folder, mmproj)
+        _finish(source, folder, filled, tell, record, projector=projector)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(_PACKAGED):
             return store.install(folder, source.name)
@@ -456,13 +475,21 @@ def _as_utf8(folder: Path) -> None:
                 path.write_bytes(plain)
 
 
-def _finish(source: Source, folder: Path, filled: _Filled, tell: Progress, record: Record | None) -> None:
+def _finish(
+    source: Source,
+    folder: Path,
+    filled: _Filled,
+    tell: Progress,
+    record: Record | None,
+    *,
+    projector: ProjectorRecord | None,
+) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
     origin = f"{source.kind}:{Path(source.place).name}"
     manifest = make_manifest(folder, source.name, origin, tell, filled.hashes, survey=filled.survey)
     remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
-    write_manifest(folder, replace(manifest, revision=revision))
+    write_manifest(folder, replace(manifest, revision=revision, projector=projector))
     opened = open_folder(folder)
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0

@@ -1,4 +1,4 @@
-"""What a user may change about a model while it is pulled: its name and its chat template.
+"""What a user may change about a model while it is pulled: its name, its chat template and its projector.
 
 The template becomes one of the tokenizer's files. So the model gets a digest of its own, and every entry of a room makes the
 same prompts for it. Errors: UsageError; OSError from the disk.
@@ -16,6 +16,7 @@ from meshd import user_text
 from meshd.errors import UsageError
 from meshd.models.checkpoint import INDEX_FILE
 from meshd.models.hub import SMALL_FILES
+from meshd.models.projector import PROJECTOR_FILE
 from meshd.models.store import StoredModel
 from meshd.models.tokenizer_json import TEMPLATE_FILE
 from meshd.vocabulary import is_model_name
@@ -29,14 +30,17 @@ class Variant:
 
     name: str | None = None
     template: str | None = None
+    mmproj: Path | None = None
 
     @classmethod
-    def of(cls, name: str | None, template_file: Path | None) -> Variant | None:
-        """Check the name and read the template. None if neither is given."""
+    def of(cls, name: str | None, template_file: Path | None, mmproj: Path | None = None) -> Variant | None:
+        """Check the name and read the template. None if nothing is given."""
         if name is not None and (not is_model_name(name) or "@" in name or name.startswith("hash:")):
             raise UsageError(f"--name {name[:200]!r} cannot name a model: use letters, digits, dots and dashes")
         template = None if template_file is None else _read_template(template_file)
-        return None if name is None and template is None else cls(name, template)
+        if mmproj is not None and not mmproj.is_file():
+            raise UsageError(f"--mmproj {mmproj}: no such file")
+        return None if name is None and template is None and mmproj is None else cls(name, template, mmproj)
 
     def apply(self, folder: Path) -> None:
         """Put the template into a folder that is not installed yet."""
@@ -51,7 +55,8 @@ def share_files(model: StoredModel, folder: Path) -> dict[str, str]:
     for name in (*SMALL_FILES, INDEX_FILE):
         if (model.path / name).is_file():
             shutil.copyfile(model.path / name, folder / name)
-    for name in {record.file for record in model.manifest.tensors.values()}:
+    projector = [PROJECTOR_FILE] if (model.path / PROJECTOR_FILE).is_file() else []
+    for name in {*projector, *(record.file for record in model.manifest.tensors.values())}:
         try:
             os.link(model.path / name, folder / name)
         except (OSError, AttributeError):  # Termux's Python lacks the function

@@ -1,0 +1,33 @@
+"""How the rows of pictures enter each architecture, and which ones meshd refuses because it does not know. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.models.gguf.architectures import Metadata, listed
+
+_SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe")
+"""Architectures beyond the table in which llama.cpp does nothing to a token's embedding that it does not do to a picture's."""
+
+_ON_A_GRID: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
+
+
+def has_grid(metadata: Metadata) -> bool:
+    """Whether the model rotates a picture's rows by their place in it (M-RoPE)."""
+    return any(metadata.get(f"{metadata['general.architecture']}.rope.dimension_sections") or ())
+
+
+def picture_scale(metadata: Metadata) -> float:
+    """The factor between a projector's rows and those that a stage takes."""
+    declared = metadata.get(f"{metadata['general.architecture']}.embedding_scale")
+    return float(declared) if declared and listed(metadata) else 1.0
+
+
+def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
+    """Empty if this model can take the rows of such a projector."""
+    name = metadata["general.architecture"]
+    if listed(metadata) is None and name not in _SURVEYED:
+        return f"meshd cannot give pictures to this model of the architecture {name!r} yet"
+    if has_grid(metadata) and projector_type not in _ON_A_GRID:
+        return f"meshd cannot place the rows of a projector of type {projector_type!r} yet"
+    return ""
