@@ -66,7 +66,7 @@ def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
 @functools.cache
 def start() -> None:
     """Make the library ready for use."""
-    lib.llama_log_set(_QUIET, None)
+    lib.llama_log_set(LOG_CALLBACK, None)
     load_backends()
 
 
@@ -129,7 +129,7 @@ def _load_in_place(
     options.no_alloc, options.load_mode = True, _UNMAPPED
     weights = held.enter_context(contextlib.closing(ModelWeights(piece)))
     with piece.outline() as path:
-        handle = _load(path, options)
+        handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
     with disk_errors(piece.folder):
         weights.fill(handle, options, threads, progress)
@@ -145,15 +145,16 @@ def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack, pro
     if options.use_extra_bufts:  # else the library keeps the file's pages beside the repacked weights
         options.load_mode = _UNMAPPED
     options.progress_callback = type(options.progress_callback)(report)
-    handle = _load(path, options)
+    handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
     return handle
 
 
-def _load(path: Path, options: Any) -> int:
+def load_model(path: Path, options: Any) -> int:
+    """Load a GGUF with the library's ``options``. Raises ModelRefused."""
     handle = lib.llama_model_load_from_file(os.fsencode(path), options)
     if not handle:
-        raise ModelRefused(f"llama.cpp does not load the model: {_last_error()}")
+        raise ModelRefused(f"llama.cpp does not load the model: {last_error()}")
     return int(handle)
 
 
@@ -165,7 +166,7 @@ class Vocabulary:
         self._devices = (_ADDRESS * 1)()
         options = lib.llama_model_default_params()
         options.devices, options.vocab_only = ctypes.addressof(self._devices), True
-        self._vocabulary = lib.llama_model_get_vocab(_load(path, options))
+        self._vocabulary = lib.llama_model_get_vocab(load_model(path, options))
 
     def tokenize(self, text: str) -> list[int]:
         """The ids of ``text``, in which control tokens are read as such. No begin token is added."""
@@ -262,7 +263,7 @@ class Context:
                 lib.llama_batch_ext_set_output_logits(batch, row, True)
         code = lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch)
         if code not in (0, 1):
-            raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {_last_error()}")
+            raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {last_error()}")
         return bool(code == 0)
 
     def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
@@ -320,8 +321,9 @@ def _note(_level: int, text: bytes, _data: int) -> None:
     del _lines[:-8]
 
 
-def _last_error() -> str:
-    return next((line for line in reversed(_lines) if "error" in line), "it gives no reason")
+def last_error() -> str:
+    """What the library last logged about a failure."""
+    return next((line for line in reversed(_lines) if "error" in line.lower()), "it gives no reason")
 
 
-_QUIET: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_note)
+LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_note)

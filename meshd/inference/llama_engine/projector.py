@@ -1,0 +1,174 @@
+"""Runs a model's projector with llama.cpp's ``mtmd``: pixels in, the rows for the first layer out.
+
+``mtmd`` cuts a picture into tiles and puts the model's marks around them. It wants a text model for that, of which it reads the
+width, the kind of positions and the marks' ids. No node need have the whole model, so it gets a stand-in without weights.
+
+Errors: ModelRefused if this library or this projector cannot be used, CallerError for a picture that it cannot take.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import tempfile
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Any, Final
+
+import gguf
+import numpy as np
+
+from meshd.errors import CallerError, EngineFailed, ModelRefused
+from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.library import LOG_CALLBACK, last_error, load_model, start
+from meshd.inference.llama_engine.slices import Part, write_gguf
+from meshd.inference.pictures import MAX_PICTURE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
+from meshd.inference.text.messages import Pixels, Projected
+from meshd.inference.text.worker.encoder import Encoder
+from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pictures
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.manifest import read_facts, read_manifest
+from meshd.models.projector import PROJECTOR_FILE
+
+_GRID_ROWS: Final = (
+    1024  # of a picture whose size decides; llama.cpp allows Qwen 4,096, which takes a processor minutes
+)
+_BYTES: Final = 256  # the stand-in's first tokens
+_TEXT_CHUNK: Final = 0
+
+
+class Projector:
+    """The projector of the model stored in ``folder``, on the processor."""
+
+    def __init__(self, folder: Path, threads: int) -> None:
+        self._mtmd = mtmd = import_mtmd()
+        metadata, about = read_facts(folder).values, open_gguf(folder / PROJECTOR_FILE).metadata
+        kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
+        if fault := why_no_pictures(metadata, kind):
+            raise ModelRefused(fault)
+        self._width = read_manifest(folder).spec.hidden_size
+        self._scale, self._grid = np.float32(picture_scale(metadata)), has_grid(metadata)
+        self._tokenizer = Encoder(folder)
+        marks = {text.encode(): token for text, token in self._tokenizer.marks().items() if len(text) > 1}
+        if len(paragraph := self._tokenizer.inner_ids("\n\n")) == 1:  # it is looked up as if it were a mark
+            marks[b"\n\n"] = paragraph[0]
+        self._marks = list(marks.values())
+        options = mtmd.mtmd_context_params_default()
+        options.use_gpu = options.print_timings = options.warmup = False
+        options.n_threads = threads
+        if self._grid:
+            options.image_max_tokens = _GRID_ROWS
+        stand_in = _stand_in(self._width, list(marks), grid=self._grid)
+        self._handle = mtmd.mtmd_init_from_file(bytes(folder / PROJECTOR_FILE), stand_in, options)
+        if not self._handle or not mtmd.mtmd_support_vision(self._handle):
+            raise ModelRefused(f"llama.cpp does not load the model's projector ({kind}): {last_error()}")
+
+    def project(self, pixels: Pixels, *, rows: bool) -> Projected:
+        """The picture's layout, which is quick, and its ``rows`` if they are wanted."""
+        mtmd = self._mtmd
+        data = ctypes.cast(ctypes.c_char_p(pixels.rgb), ctypes.POINTER(ctypes.c_uint8))
+        bitmap, chunks = mtmd.mtmd_bitmap_init(pixels.width, pixels.height, data), mtmd.mtmd_input_chunks_init()
+        try:
+            marker = mtmd.mtmd_default_marker()
+            text, bitmaps = mtmd.mtmd_input_text(marker, len(marker), False, True), (ctypes.c_void_p * 1)(bitmap)
+            if mtmd.mtmd_tokenize(self._handle, chunks, ctypes.byref(text), bitmaps, 1):
+                raise CallerError(f"the model takes no picture of {pixels.width} x {pixels.height}: {last_error()}")
+            parts = [mtmd.mtmd_input_chunks_get(chunks, at) for at in range(mtmd.mtmd_input_chunks_size(chunks))]
+            layout = self._layout(parts)
+            tiles = (part for part in parts if rows and mtmd.mtmd_input_chunk_get_type(part) != _TEXT_CHUNK)
+            return Projected(layout, b"".join(map(self._rows, tiles)))
+        finally:
+            mtmd.mtmd_input_chunks_free(chunks)
+            mtmd.mtmd_bitmap_free(bitmap)
+
+    def _layout(self, chunks: Sequence[int]) -> PictureLayout:
+        mtmd, ids, tiles = self._mtmd, list[int](), list[PictureSpan]()
+        for chunk in chunks:
+            if mtmd.mtmd_input_chunk_get_type(chunk) == _TEXT_CHUNK:
+                count = ctypes.c_size_t()
+                tokens = mtmd.mtmd_input_chunk_get_tokens_text(chunk, ctypes.byref(count))
+                ids += self._own_ids(tokens[: count.value])
+            else:
+                tiles.append(self._span(chunk, len(ids)))
+                ids += [0] * tiles[-1].rows
+        layout = PictureLayout(tuple(ids), tuple(tiles))
+        if 4 * self._width * layout.rows > MAX_PICTURE_BYTES:
+            raise CallerError(f"the picture takes {layout.rows} rows of this model, which is too many: make it smaller")
+        return layout
+
+    def _span(self, chunk: int, start: int) -> PictureSpan:
+        mtmd = self._mtmd
+        rows, tokens = mtmd.mtmd_input_chunk_get_n_tokens(chunk), mtmd.mtmd_input_chunk_get_tokens_image(chunk)
+        if rows > MAX_TILE_ROWS:
+            raise CallerError(
+                f"the picture takes {rows} rows at once, and at most {MAX_TILE_ROWS} can: make it smaller"
+            )
+        columns = mtmd.mtmd_image_tokens_get_nx(tokens) if self._grid else 0
+        # The library's own places, and where it would go on behind them, must be those that the stages will use.
+        places = (mtmd.mtmd_image_tokens_get_decoder_pos(tokens, 0, row) for row in range(rows))
+        theirs = [*((each.t, each.y, each.x) for each in places), (mtmd.mtmd_input_chunk_get_n_pos(chunk),) * 3]
+        if theirs != list(rotary_positions((PictureSpan(0, rows, columns),), 0, rows + 1)):
+            raise ModelRefused("this model's projector gives its rows positions that meshd does not know")
+        return PictureSpan(start, rows, columns, bool(mtmd.mtmd_decode_use_non_causal(self._handle, chunk)))
+
+    def _own_ids(self, tokens: Sequence[int]) -> Iterator[int]:
+        """The model's ids for those of the stand-in, which spells all text but the marks in bytes."""
+        if min(tokens, default=0) < 0:
+            raise ModelRefused(
+                "the model's vocabulary lacks a mark that its projector needs: they do not belong together"
+            )
+        for is_text, run in groupby(tokens, lambda token: token < _BYTES):
+            if is_text:
+                yield from self._tokenizer.inner_ids(bytes(run).decode())
+            else:
+                yield from (self._marks[token - _BYTES] for token in run)
+
+    def _rows(self, chunk: int) -> bytes:
+        if self._mtmd.mtmd_encode_chunk(self._handle, chunk):
+            raise EngineFailed(f"llama.cpp did not encode the picture: {last_error()}")
+        size = self._mtmd.mtmd_input_chunk_get_n_tokens(chunk) * self._width
+        rows = np.ctypeslib.as_array(self._mtmd.mtmd_get_output_embd(self._handle), (size,)) * self._scale
+        if not np.isfinite(rows).all():
+            raise EngineFailed("the model's projector gave rows that are not finite")
+        return bytes(rows.tobytes())
+
+
+def import_mtmd() -> Any:
+    """The bindings of ``libmtmd``, which is a library of its own."""
+    start()
+    try:
+        mtmd = importlib.import_module("llama_cpp.mtmd_cpp")
+    except (OSError, RuntimeError, AttributeError):
+        raise ModelRefused(
+            "this llama.cpp was built without libmtmd, which reads pictures: run `meshd install`"
+        ) from None
+    mtmd.mtmd_log_set(LOG_CALLBACK, None)
+    return mtmd
+
+
+def _stand_in(width: int, marks: Sequence[bytes], *, grid: bool) -> int:
+    """Load a model of one empty layer. Its vocabulary is of RWKV's kind, which needs no merges: the longest token wins."""
+    name, pieces = "qwen2vl" if grid else "llama", [*(bytes([byte]) for byte in range(_BYTES)), *marks]
+    counts = {"block_count": 1, "context_length": 1, "embedding_length": width, "feed_forward_length": 1}
+    metadata: dict[str, tuple[str, Any]] = {
+        "general.architecture": ("STRING", name),
+        **{f"{name}.{key}": ("UINT32", count) for key, count in {**counts, "attention.head_count": 1}.items()},
+        f"{name}.attention.layer_norm_rms_epsilon": ("FLOAT32", 1e-5),
+        f"{name}.rope.dimension_sections": ("INT32", [1, 1, 1, 0]),
+        "tokenizer.ggml.model": ("STRING", "rwkv"),
+        "tokenizer.ggml.tokens": ("STRING", ["".join(f"\\x{byte:02x}" for byte in piece) for piece in pieces]),
+    }
+    shapes = {
+        "token_embd": (len(pieces), width),
+        **dict.fromkeys(("output_norm", "blk.0.attn_norm", "blk.0.ffn_norm"), (width,)),
+        **{f"blk.0.attn_{role}": (width, width) for role in ("q", "k", "v", "output")},
+        **dict.fromkeys(("blk.0.ffn_gate", "blk.0.ffn_up"), (1, width)),
+        "blk.0.ffn_down": (width, 1),
+    }
+    parts = [Part(f"{tensor}.weight", gguf.GGMLQuantizationType.F16, shape, None) for tensor, shape in shapes.items()]
+    options, devices = lib.llama_model_default_params(), (ctypes.c_void_p * 1)()
+    options.devices, options.no_alloc, options.load_mode = ctypes.addressof(devices), True, 0
+    with tempfile.TemporaryDirectory() as folder:
+        write_gguf(Path(folder) / "stand-in.gguf", metadata, parts, lambda _part: None)
+        return load_model(Path(folder) / "stand-in.gguf", options)

@@ -1,0 +1,87 @@
+"""A room that sees: one device pulls model and projector, and the others get both from it."""
+
+import base64
+import json
+
+import httpx
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.cli.local_room import LocalRoom
+from tests.inference.tokenizers_on_disk import CHATML
+from tests.models.tiny_gguf import tiny_gguf
+from tests.rooms import PATIENCE_S, meshd, streamed
+from tests.vision.tiny import KINDS, bomb, library_answer, noise, part, saved, tiny_projector
+
+pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
+
+NODES = {"entry": "4..8", "a": "0..4", "b": "0..4", "c": "4..8"}
+TEXT = "What is this? " * 10  # so that the picture lies across the edge of a fill
+
+
+@pytest.fixture(scope="module", params=["gemma3", pytest.param("qwen35", marks=pytest.mark.soak)])
+def files(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("gguf")
+    model = tiny_gguf(folder / "tiny.gguf", request.param, layers=8, kind="F32", tied=False, seed=4, template=CHATML)
+    return model, tiny_projector(folder / "mmproj-tiny-f16.gguf", KINDS[request.param])
+
+
+@pytest.fixture(scope="module")
+def room(files):
+    state = files[0].parent / "state"
+    pulled = meshd("pull", str(files[0]), "--state-dir", str(state))
+    assert pulled.returncode == 0, pulled.stderr
+    with LocalRoom("tiny", store=state / "models", common=["--threads", "1"]) as room:
+        for name, layers in NODES.items():
+            room.add(name, "--layers", layers, "--capacity-mb", "600")
+            room.store = None
+        room.wait(nodes=4, replicas=2, timeout_s=PATIENCE_S)
+        yield room
+
+
+def question(seed):
+    return {"role": "user", "content": [{"type": "text", "text": TEXT}, part(saved(noise(seed)))]}
+
+
+def encoded(room, names=("a", "b")):
+    """How many pictures these nodes have encoded."""
+    return sum(event["ev"] == "picture" for name in names for event in room.nodes[name].events())
+
+
+def test_the_answer_is_that_of_llama_cpp_and_a_second_turn_encodes_nothing(room, files):
+    with room.client("entry") as client:
+        first = client.post("/chain", {"messages": [question(1)], "max_tokens": 8, "route": ["a", "c"]})
+    text = f"<|im_start|>user\n{TEXT}<__media__><|im_end|>\n<|im_start|>assistant\n"
+    assert first["tokens"] == library_answer(*files, text, [noise(1)], 8)[0]
+    assert encoded(room) == 1
+    later = [question(1), {"role": "assistant", "content": "Noise."}, {"role": "user", "content": "Why?"}]
+    with room.client("c") as client:
+        second = client.post("/chain", {"messages": later, "max_tokens": 8, "route": ["a", "c"]})
+        other = client.post("/chain", {"messages": [question(2)], "max_tokens": 8, "route": ["a", "c"]})
+    cached = [answer["usage"]["prompt_tokens_details"]["cached_tokens"] for answer in (second, other)]
+    assert cached[0] >= 256 > len(TEXT) + 20 > cached[1]
+    assert other["tokens"] != first["tokens"]
+    assert encoded(room) == 2
+
+
+def test_a_bad_file_is_refused_by_any_entry_and_the_model_shows_that_it_sees(room):
+    for name in ("entry", "a"):
+        body = {"model": "tiny", "prompt": "?", "images": [base64.b64encode(bomb()).decode()]}
+        refused = httpx.post(f"{room.nodes[name].url}/api/generate", content=json.dumps(body), timeout=PATIENCE_S)
+        assert refused.status_code == 400
+        assert refused.json()["error"].startswith("images[0]: the picture has 100000 x 100000 pixels")
+    assert "vision" in httpx.post(f"{room.nodes['c'].url}/api/show", json={"model": "tiny"}).json()["capabilities"]
+
+
+def test_deaths_change_no_token_and_encode_nothing(room):
+    ask = {"prompt": None, "messages": [question(3)], "max_tokens": 60, "temperature": 1.0, "seed": 5}
+    with room.client("entry") as client:
+        calm = streamed(client, route=["a", "c"], **ask)
+        before = encoded(room, ["b"])
+        seen = streamed(client, route=["a", "c"], strike=lambda _: [room.kill("a"), room.kill("c")], after=2, **ask)
+        assert seen.tokens == calm.tokens
+        assert {lost["to"] for lost in seen.final["recoveries"]} == {"b", "entry"}
+        assert encoded(room, ["b"]) == before
+        for seed in (4, 5, 6):  # some of them would have gone to the dead node first
+            assert client.post("/chain", {"messages": [question(seed)]})["tokens"]
