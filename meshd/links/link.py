@@ -233,6 +233,8 @@ class PeerStream:
     def _leave(self) -> None:
         """Abandon the stream; queued data is still sent."""
         self._read_no_more()
+        if self._error is not None:
+            self._error.__traceback__ = None  # its frames hold this stream, and with it what was being sent
         self.break_off(StreamCancelled("this side left the stream"))
         self._link.prune()
         self._link.flush()

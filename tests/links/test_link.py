@@ -1,6 +1,7 @@
 """A link over a stream: streams, errors, cancellation, backpressure, pings and silence."""
 
 import contextlib
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -451,5 +452,28 @@ def test_many_streams_share_a_link() -> None:
 
             for n in range(64):
                 nursery.start_soon(one, n)
+
+    run(test)
+
+
+def test_a_stream_that_was_refused_and_left_does_not_keep_its_senders_data() -> None:
+    """Only the garbage collector would free it, which counts objects, not the megabytes of a copy's piece."""
+    seen = []
+
+    async def refuse(stream: PeerStream) -> None:
+        stream.fail(NeedRows(0))
+
+    async def send_piece(stream: Stream) -> None:
+        piece = memoryview(bytes(8))
+        seen.append(weakref.ref(piece))
+        await stream.receive()
+
+    async def test() -> None:
+        async with ends(refuse) as pair:
+            stream = await pair.dialler.open(Message("copy"))
+            with contextlib.suppress(NeedRows):
+                await send_piece(stream)
+            stream.cancel()
+            assert seen[0]() is None
 
     run(test)

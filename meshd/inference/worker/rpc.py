@@ -61,7 +61,10 @@ class Caller(ABC):
         finally:
             self.withdraw(number)
         if isinstance(reply, MeshdError):
-            raise reply
+            try:
+                raise reply
+            finally:
+                del reply  # else error and frame form a cycle, which keeps the callers' pieces of copies until a full collection
         return reply
 
 
