@@ -61,6 +61,7 @@ def prepare(place: Path, rootfs: Path, lane: str) -> None:
         snapshot_download(SOURCE, local_dir=files / "model", allow_patterns=["*.json", "*.safetensors"])
     else:
         subprocess.run([*pip, ROOT, "diskcache"], check=True)
+    if lane == "gguf":
         subprocess.run([*pip, "--no-deps", llama.HAS_OPENMP], check=True)
         (files / "llama-cpp-python").mkdir()
         source = Downloads(files).fetch(address_of("llama-cpp-python", llama.SOURCE.name), llama.SOURCE.sha256)
@@ -90,7 +91,9 @@ class Devices:
         clean += [f"PIP_INDEX_URL={self.index}", f"PIP_TRUSTED_HOST={self.lab.address(0)}"]
         clean += [f"MESHD_TORCH_INDEX={self.index}/absent", "MESHD_LLAMA_MIRROR=http://127.0.0.1:1"]
         began = time.monotonic()
-        with subprocess.Popen([*enter, *clean, "sh", "-c", line], stdout=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen(
+            [*enter, *clean, "sh", "-c", line], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        ) as process:
             printed = [(time.monotonic() - began, text) for text in process.stdout]
         if process.returncode:
             raise RuntimeError(f"{line[:60]} failed: {printed}")

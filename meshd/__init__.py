@@ -1,3 +1,3 @@
 """meshd: a room of unreliable devices serves one language model together."""
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

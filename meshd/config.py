@@ -217,6 +217,13 @@ def _hashed(text: str) -> str:
     return text.strip()
 
 
+def _node_ids(text: str) -> tuple[str, ...]:
+    ids = text.lower().replace(",", " ").split()
+    if not ids or not all(re.fullmatch("[0-9a-f]{32}", each) for each in ids):
+        raise ValueError(f"{text!r} is not a list of node ids; `meshd identity show` prints a device's id")
+    return tuple(ids)
+
+
 def _megabytes(text: str) -> int:
     return _whole(0)(str(user_text.parse_mb(text)))
 
@@ -325,6 +332,12 @@ class Config:
     offline: bool = _option(_bool, False, "", "fetch weights from neighbours only, never from the model's source")
     install_engine: bool | None = _option(
         _bool, None, "", "install the engine that a model needs, if it is missing (default: on, unless --offline)"
+    )
+    allow_upgrades: bool | None = _option(
+        _bool, None, "", "let members of the room upgrade meshd here (default: as was answered when joining, else off)"
+    )
+    upgrades_from: tuple[str, ...] = _option(
+        _node_ids, (), "NODE-ID[,...]", "allow upgrades, but only by these nodes (default: by any member, if allowed)"
     )
     llama_mirror: str | None = _option(
         str.strip, None, "URL", "a server or folder with llama.cpp's official archives, in place of GitHub"

@@ -11,6 +11,7 @@ import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -40,13 +41,16 @@ from meshd.identity.mesh_key import KeyRing
 from meshd.identity.node_key import Identity
 from meshd.identity.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.inference.engines import forget_installed
+from meshd.install import overlay
+from meshd.install.wheel import own_build
 from meshd.invites.service import InviteService
 from meshd.links.interface import Message, Stream
 from meshd.metrics.collector import RoomCollector
 from meshd.metrics.instruments import Instruments
 from meshd.models.store import ModelStore
 from meshd.node.invites import InviteApi
-from meshd.node.listen import ReadKeyWatch, Sockets, bound
+from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
+from meshd.node.log_file import LogApi, LogCopy
 from meshd.node.model_routes import ModelRoutes
 from meshd.node.network import BLOCKED, Network
 from meshd.node.room_models import RoomModels
@@ -58,6 +62,9 @@ from meshd.routing.bandit import BanditPlanner
 from meshd.routing.memory import remember_routes
 from meshd.routing.service import RouteShareService
 from meshd.sharing.fetch import Fetcher
+from meshd.upgrade import trial
+from meshd.upgrade.service import UpgradeService
+from meshd.upgrade.trial import BuildTrial
 from meshd.vocabulary import MB, NodeId
 
 TRIM_S: Final = 2.0
@@ -65,29 +72,62 @@ TRIM_S: Final = 2.0
 _log = logging.getLogger(__name__)
 
 Signalled = Callable[[], Awaitable[None]]
-NextRun = tuple[Config, NodeId | None]  # its settings, and the identity that was given up to a clone
+
+
+@dataclass(frozen=True, slots=True)
+class NextRun:
+    """``former`` is the identity that was given up to a clone, and ``failure`` why a new build was not kept.
+
+    With ``anew`` it is a run of what is installed now, in a new process. A ``trial`` may put another build in use before it.
+    """
+
+    config: Config
+    former: NodeId | None = None
+    failure: str = ""
+    anew: bool = False
+    trial: BuildTrial | None = None
 
 
 def start(argv: Sequence[str], config: Config) -> int:
     """``meshd start``: run until stopped and return the exit status. ``config`` is what ``argv`` gives."""
     system.prepare_daemon()
-    told = logging.StreamHandler(sys.stderr)
+    told, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
     told.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
     told.setFormatter(LineFormatter(timed=config.log_time))
-    logging.basicConfig(handlers=[told], level=config.log_level.upper(), force=True)
-    following: NextRun | None = config, None
-    try:
-        with StateFolder(config.state) as folder:
-            while following is not None:
+    logging.basicConfig(handlers=[told, copy], level=config.log_level.upper(), force=True)
+    own_build()  # now, before an installation can replace the files
+    following = NextRun(config)
+    while ended := _runs(argv, following, copy):
+        failure = ""
+        if ended.trial is not None:
+            try:
+                with Notifier() as notifier:
+                    alive = partial(notifier.send, WATCHDOG=1)
+                    failure = trial.run(ended.trial, config.state, argv, sockets=held_descriptors(), alive=alive)
+            except trial.TrialStopped:
+                break
+        if not failure:
+            system.execute([str(overlay.installed_python()), "-P", "-m", "meshd", "start", *argv])
+        following = NextRun(ended.config, ended.former, failure)
+    return 0
+
+
+def _runs(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
+    """Run the daemon for as long as this process can. Return None after a stop signal."""
+    following: NextRun | None = first
+    with StateFolder(first.config.state) as folder:
+        try:
+            while following is not None and not following.anew:
                 gc.unfreeze()
                 forget_installed()
-                following = trio.run(_run, folder, argv, *following)
-    except BaseExceptionGroup as group:
-        error = _only_error(group)
-        if error is None:
-            raise
-        raise error from None
-    return 0
+                following = trio.run(_run, folder, argv, following, copy)
+        except (Exception, BaseExceptionGroup) as caught:
+            error = _only_error(caught) if isinstance(caught, BaseExceptionGroup) else None
+            copy.write(f"meshd: ended by {error or caught!r}")
+            if error is None:
+                raise
+            raise error from None
+    return following
 
 
 def _only_error(group: BaseExceptionGroup[BaseException]) -> MeshdError | None:
@@ -101,8 +141,9 @@ def _only_error(group: BaseExceptionGroup[BaseException]) -> MeshdError | None:
     return leaf if isinstance(leaf, MeshdError) else None
 
 
-async def _run(folder: StateFolder, argv: Sequence[str], config: Config, former: NodeId | None) -> NextRun | None:
+async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: LogCopy) -> NextRun | None:
     """Run the daemon once. Return None after a stop signal."""
+    config, former = run.config, run.former
     with Notifier() as notifier, Watchdog(stopping=lambda: notifier.stopping):
         identity = node_key.begin_run(folder)
         ring = mesh_key.load(config.mesh_key_path) if config.mesh_key_path.exists() else None
@@ -110,16 +151,19 @@ async def _run(folder: StateFolder, argv: Sequence[str], config: Config, former:
         async with bound(config) as sockets, trio.open_nursery() as nursery:
             folder.write(STORE_FILE, os.fsencode(config.store.absolute()))
             folder.write(ADDRESS_FILE, f"{os.getpid()} {identity.epoch} {sockets.http}\n".encode())
-            daemon = Daemon(config, identity, ring, sockets, nursery, former=former, argv=argv)
+            daemon = Daemon(config, identity, ring, sockets, nursery, former=former, argv=argv, failure=run.failure)
+            daemon.log.subscribe(copy.event)
             nursery.start_soon(_trim_heap)
+            nursery.start_soon(daemon.upgrades.run)
             await daemon.run(notifier)
             nursery.cancel_scope.cancel()
-        if daemon.stopping:
+        upgrades = daemon.upgrades
+        if daemon.stopping or (upgrades.on_trial and daemon.anew):  # the daemon that watches a trial goes on
             return None
         if daemon.network.cloned.is_set():
             node_key.renew(folder)
             former = identity.node_id
-        return daemon.next_config, former
+        return NextRun(daemon.next_config, former, anew=daemon.anew, trial=upgrades.trial)
 
 
 async def _trim_heap() -> None:
@@ -142,8 +186,9 @@ class Daemon:
         *,
         former: NodeId | None = None,
         argv: Sequence[str] = (),
+        failure: str = "",
     ) -> None:
-        self.config, self.nursery = config, nursery
+        self.config, self.nursery, self._sockets = config, nursery, sockets
         self.stopping = False  # a stop signal arrived
         self._argv, self.next_config = argv, config
         self.store = ModelStore(config.store)
@@ -223,7 +268,11 @@ class Daemon:
         )
         models = RoomModels(self.node, self.room_list, follower, editor, config=config)
         routes = [*self.invite_api.routes(), *ModelRoutes(self.hosts, follower, editor, models).routes()]
-        self.app = App(self.node, more_routes=routes, on_demand=models)
+        self.upgrades = UpgradeService(
+            *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
+        )
+        logs = LogApi(roster, self.network.links, config.state)
+        self.app = App(self.node, more_routes=[*routes, *logs.routes()], on_demand=models)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)
 
@@ -239,7 +288,17 @@ class Daemon:
             "engine": self.engines.serve,
             "invite": self.invites.serve,
             "list": self.room_list.serve,
+            "log": logs.serve,
+            "upgrade": self.upgrades.serve,
         }
+
+    @property
+    def anew(self) -> bool:
+        """Whether this run ends so that another build or installation can take over."""
+        return self.invite_api.anew or self.upgrades.leave.is_set()
+
+    def _trouble(self) -> str:
+        return next((facts.reason for facts in map(self.node.facts_of, self.hosts) if facts.state == "failed"), "")
 
     def _use_keys(self) -> None:
         self.app.guards = self.network.guards.accepting(lambda: (*self.read_key.keys, *self.invite_api.keys()))
@@ -256,7 +315,10 @@ class Daemon:
         await self._sweep()
         await self.network.start(nursery)
         nursery.start_soon(self._serve_streams)
-        await nursery.start(self.server.run)
+        if self._sockets.inherited:
+            nursery.start_soon(self._serve_waiting_clients)
+        else:
+            await nursery.start(self.server.run)
         self.node.start(nursery, self.app)
         self.hosts.start()
         await nursery.start(self.follower.run)
@@ -284,8 +346,16 @@ class Daemon:
                 notifier.send(STOPPING=1)
 
             stopped = partial(told, self.node.stopped.wait)
-            await _first_of(told, stopped, self.network.cloned.wait, self.invite_api.restart.wait)
+            restarts = self.network.cloned, self.invite_api.restart, self.upgrades.leave
+            await _first_of(told, stopped, *(event.wait for event in restarts))
             await self._leave(told)
+
+    async def _serve_waiting_clients(self) -> None:
+        """Clients have connected during the restart. They would get errors from a node that does not know its models yet."""
+        with trio.move_on_after(DRAIN_S):
+            while not all(host.entry for host in self.hosts):
+                await trio.sleep(0.05)
+        await self.server.run()
 
     async def _sweep(self) -> None:
         """Clean up the store before any model lookup. A failure is not fatal."""
@@ -311,9 +381,16 @@ class Daemon:
             else:
                 self.log.emit("leaving")
             await self.node.drain()
+            patience_s = trial.HAND_OVER_S / 2 if self.anew else DRAIN_S
+            if self.anew and any(host.entry for host in self.hosts):
+                hold(self.config, self._sockets)
+            if self.anew and any(peer.routable for peer in self.node.directory().peers):
+                with trio.move_on_after(patience_s):  # meanwhile new requests are passed on
+                    while any(host.chain.in_flight for host in self.hosts):
+                        await trio.sleep(0.05)
             # A new client finds another entry faster than this node could forward it.
-            self.server.shutdown(DRAIN_S)
-            with trio.move_on_after(DRAIN_S):
+            self.server.shutdown(patience_s)
+            with trio.move_on_after(patience_s):
                 while self.app.in_flight or any(host.chain.running for host in self.hosts):
                     await trio.sleep(0.05)
             await self.network.gossip.leave()

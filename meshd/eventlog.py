@@ -141,18 +141,21 @@ class EventLog:
             return f"{head}{json.dumps(event, default=str)}\n"
         if "line" in event:  # from `output`
             return f"{event['line']}\n"
-        if self._timed:
-            head += f"{_timestamp(event['t'])} {level.upper()} "
-        return f"{head}{_text(event)}\n"
+        return f"{head}{timed_line(event) if self._timed else _text(event)}\n"
+
+
+def timed_line(event: Event) -> str:
+    """Return an event as text that begins with its time and level."""
+    return f"{_timestamp(event['t'])} {event.get('level', 'info').upper()} {_text(event)}"
 
 
 class LineFormatter(logging.Formatter):
     """Formats the `logging` records on stderr with the same time and level as events."""
 
-    def __init__(self, *, timed: bool) -> None:
+    def __init__(self, *, timed: bool, journal: bool = True) -> None:
         super().__init__("%(levelname)s %(name)s: %(message)s")
         self._timed = timed
-        self._journal = _is_journal(sys.stderr)
+        self._journal = journal and _is_journal(sys.stderr)
 
     def format(self, record: logging.LogRecord) -> str:
         head = _priority(record.levelname.lower()) if self._journal else ""

@@ -6,10 +6,13 @@ Exit status: 0 success, 1 failure, 2 wrong usage; a few commands add their own (
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
 
 from meshd.cli.failure import of_key, of_ours, of_system, tell, with_its_flag
 from meshd.system.terminal import filter_terminals
@@ -21,7 +24,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Entry point of the console script: runs a command and exits."""
     _make_outputs()
     filter_terminals()
-    sys.exit(run(sys.argv[1:] if argv is None else list(argv)))
+    words = sys.argv[1:] if argv is None else list(argv)
+    with contextlib.suppress(OSError):  # an overlay that cannot be run leaves the installation's meshd
+        _follow_the_node(words)
+    sys.exit(run(words))
 
 
 def run(argv: list[str]) -> int:
@@ -75,6 +81,20 @@ def _command(argv: list[str]) -> int:
     status = run_app(argv)
     sys.stdout.flush()  # raise write errors here, not at interpreter exit
     return status
+
+
+def _follow_the_node(argv: list[str]) -> None:
+    """After an upgrade by the room, run the command in the node's build. Those that change the installation stay in it."""
+    from meshd import config, system
+
+    words = [part for word in argv for part in (word.split("=", 1) if word.startswith("--state-dir=") else [word])]
+    named = dict(pairwise(words)).get("--state-dir") or os.environ.get("MESHD_STATE_DIR")
+    state = Path(os.path.expanduser(named)) if named else config.default_state_dir()  # noqa: PTH111 - never raises
+    if os.path.exists(state / "env") and not {"start", "install", "uninstall", "service", "join"} & {*argv[:1]}:  # noqa: PTH110 - as well
+        from meshd.install import overlay
+
+        if (place := overlay.for_commands(state)) is not None:
+            system.execute([str(overlay.python_of(place)), "-P", "-m", "meshd", *argv])
 
 
 def _start(flags: list[str]) -> int:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Collection, Sequence
-from importlib.metadata import version
 from typing import Annotated, Final
 
 import typer
 
+from meshd import __version__
 from meshd.cli import (
     ask,
     bench,
@@ -22,12 +22,14 @@ from meshd.cli import (
     install,
     invite,
     keys,
+    lifecycle,
     loaded,
     models,
     plan,
     run_model,
     service,
     tables,
+    upgrade,
     verify,
 )
 from meshd.errors import UsageError
@@ -35,7 +37,8 @@ from meshd.errors import UsageError
 _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
     "serve": "meshd start --model NAME",
     "up": "meshd start",
-    "restart": "meshd stop, then meshd run; a service: meshd service install",
+    "update": "meshd upgrade",
+    "log": "meshd logs",
     "show": "meshd models",
     "create": "meshd pull FILE",
     "unload": "meshd stop MODEL",
@@ -59,7 +62,7 @@ app = typer.Typer(
 
 def _version(wanted: bool) -> None:
     if wanted:
-        typer.echo(f"meshd {version('meshd')}")
+        typer.echo(f"meshd {__version__}")
         raise typer.Exit
 
 
@@ -93,6 +96,11 @@ app.command("ask", short_help="Ask one question.")(ask.ask)
 app.command("chat", short_help="Have a conversation.")(ask.chat)
 app.command("invite", short_help="Let another device join, or a browser ask.")(invite.invite)
 app.command("join", short_help="Join a room with an invite.")(invite.join)
+app.command("doing", hidden=True)(invite.doing)
+app.command("leave", short_help="Leave the room, and forget its key.")(lifecycle.leave)
+app.command("logs", short_help="Print the log of this or another node.")(lifecycle.logs)
+app.command("restart", short_help="Restart this device's node.")(lifecycle.restart)
+app.command("upgrade", short_help="Upgrade this device, or the whole room.")(upgrade.upgrade)
 app.command("install", short_help="Add an engine: torch or gguf.")(install.install)
 app.command("uninstall", short_help="Remove meshd from this device.")(install.uninstall)
 app.command("peers")(tables.peers)

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from meshd.cli import own_node
 from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.failure import tell
 from meshd.cli.pictures import with_pictures
@@ -100,7 +101,10 @@ def chat(
 
 
 def _connect(url: Sequence[str] | None) -> tuple[Client, str | None]:
-    return (connect(url), None) if url else connect_with_fallbacks(DEFAULT_URL, state_dir(None))
+    if url:
+        return connect(url), None
+    folder = state_dir(None)
+    return connect_with_fallbacks(own_node.url_for_asking(folder) or DEFAULT_URL, folder)
 
 
 def opening(system: str | None) -> list[Message]:

@@ -21,15 +21,14 @@ from meshd.cli.common import api_key
 from meshd.client import Client, NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
-from meshd.identity.state_folder import ADDRESS_FILE, STORE_FILE, holder_of, naming_the_folder
+from meshd.identity.state_folder import ADDRESS_FILE, LOG_BYTES, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.models.store import ModelStore
-from meshd.vocabulary import MB, Endpoint
+from meshd.vocabulary import Endpoint
 
-LOG_FILE: Final = "meshd.log"
 START_S: Final = 60.0  # a Raspberry Pi compiles the daemon's modules at its first start
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
-_LOG_BYTES: Final = 4 * MB
+_PLAIN_FILE: Final = "background"  # the process of a node that was started here without flags
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +109,19 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
     if node is None:
         child.wait()
         raise LocalError(f"the node did not start: {last_error(state)}")
+    with naming_the_folder(state):
+        (state / _PLAIN_FILE).write_text("" if flags else node.pid, encoding="ascii")
     child.returncode = 0  # it outlives this process on purpose; Popen would warn of that
     if warning := logout_warning(platform.system(), os.environ):
         print(f"meshd: warning: {warning}", file=sys.stderr)
     return node
+
+
+def is_plain(state: Path) -> bool:
+    """Whether the folder's node was started in the background without flags, so that a service would run the same node."""
+    with suppress(OSError, ValueError):
+        return (state / _PLAIN_FILE).read_text(encoding="ascii") == holder_of(state)
+    return False
 
 
 def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
@@ -154,7 +162,7 @@ def _spawn(state: Path, flags: Sequence[str]) -> subprocess.Popen[bytes]:
     path = state / LOG_FILE
     with naming_the_folder(state):
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if path.exists() and path.stat().st_size > _LOG_BYTES:
+        if path.exists() and path.stat().st_size > LOG_BYTES:
             path.replace(path.with_suffix(".log.1"))
         log = path.open("ab")
     command = [sys.executable, "-P", "-m", "meshd", "start", "--log-time", "--state-dir", str(state.absolute()), *flags]

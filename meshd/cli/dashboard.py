@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 import typer
 
+from meshd.cli import own_node
 from meshd.cli.common import Url, api_key, state_dir, urls_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import NotFound, Unauthorized
@@ -22,7 +23,7 @@ def dashboard(
     ] = False,
 ) -> None:
     """Open the dashboard in a browser, with the key if one is needed."""
-    base = urls_of(url)[0]
+    base = urls_of(url)[0] if url else own_node.url(state_dir(None))
     right = _keyless_right(base)
     # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
     key = "" if right == "all" else api_key(state_dir(None))

@@ -7,7 +7,7 @@ import secrets
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -16,23 +16,31 @@ import httpx
 import msgspec
 import typer
 
-from meshd import user_text
-from meshd.cli import background
+from meshd import system, user_text
+from meshd.cli import background, own_node
 from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of
+from meshd.cli.loading import Document, models_of, state_of
+from meshd.cli.models import warn
 from meshd.cli.restart import restart, wait_for
-from meshd.client import Client, NoEntry, RequestFailed
+from meshd.cli.service import put_in_place
+from meshd.client import Client, RequestFailed
 from meshd.client.over_httpx import why
+from meshd.doctor.finding import span
 from meshd.errors import BadFrame, Forbidden, LocalError, NotFound, UsageError
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.identity.state_folder import StateFolder
+from meshd.install.services.choice import choose, installed
 from meshd.invites import exchange
 from meshd.invites.link import JoinLink
 from meshd.invites.messages import MAX_TTL_S, JoinReply
+from meshd.upgrade import consent
 from meshd.vocabulary import Endpoint
 
 ANSWER_S: Final = 15.0
 MEET_S: Final = 30.0
+DOING_S: Final = 5.0
+_JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
 _MAX_REPLY: Final = 1 << 14
 _QUIET_ZONE: Final = 4  # modules, as the QR standard asks
 
@@ -51,15 +59,9 @@ def invite(
     ttl_s, folder = _ttl_s(ttl), state_dir(state)
     if revoke and ask_only:
         raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
-    node = None if url else background.find(folder)
-    urls = [node.url] if node else urls_of(url or [background.own_url(folder)])
+    urls = urls_of(url) if url else [own_node.url(folder, state)]
     with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
-        try:
-            was_ready = room.get("/status")["state"] == "ready"
-        except NoEntry:
-            if url or node:
-                raise
-            raise LocalError("no node runs on this device: start one with `meshd run MODEL`, or give --url") from None
+        was_ready = room.get("/status")["state"] == "ready"
         if revoke:
             _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
             return
@@ -70,7 +72,7 @@ def invite(
         with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
             _await_key(room, was_ready=was_ready)
     if as_json:
-        typer.echo(json.dumps({name: made[name] for name in ("line", "link", "ask_only", "expires_s")}, indent=2))
+        typer.echo(json.dumps({name: made.get(name) for name in _JSON_FIELDS}, indent=2))
     else:
         _show(made)
 
@@ -113,6 +115,8 @@ def _show(made: Mapping[str, Any]) -> None:
         typer.echo("\nOn the other device, paste this line (Windows: py for python3). It installs meshd if need be:")
         typer.echo(f"\n{made['line']}\n")
         typer.echo(f"Or scan the code, open the link in a browser, or give it to `meshd join`:\n\n{made['link']}\n")
+        if short := made.get("short_link"):
+            typer.echo(f"Where meshd is installed, you can also type: meshd join {short}\n")
     typer.echo(f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` ends it sooner.")
 
 
@@ -144,20 +148,32 @@ def qr_text(rows: Sequence[str]) -> str:
 
 def join(
     link: Annotated[str, typer.Argument(help="The link that `meshd invite` printed; - reads standard input.")],
+    at_boot: Annotated[
+        bool | None, typer.Option("--at-boot/--no-at-boot", help="Start this device's node at every boot.")
+    ] = None,
+    allow_upgrades: Annotated[
+        bool | None,
+        typer.Option("--allow-upgrades/--no-allow-upgrades", help="Let members of the room upgrade meshd here."),
+    ] = None,
     state: StateDir = None,
 ) -> None:
     """Join a room with an invite: take its mesh key, and start this device's node in the background.
 
+    At a terminal it asks what the two switches leave open. Elsewhere they are off.
     A node that runs already is restarted. The key of another room is kept in a file beside the new one."""
     invited = JoinLink.parse(typed(lambda stdin: stdin.readline()) if link == "-" else link)
     folder = state_dir(state)
     node = background.find(folder)
-    if node is None:
-        with StateFolder(folder):  # fails before the invite is spent if the folder cannot be written
-            mesh_id = _take_key(invited, folder)
+    with (
+        StateFolder(folder) if node is None else nullcontext()
+    ):  # fails before the invite is spent if it cannot be written
+        mesh_id = _take_key(invited, folder)
+    at_boot = _ask_the_owner(folder, at_boot=at_boot, allow_upgrades=allow_upgrades)
+    if at_boot and _start_at_boot(folder):
+        node = own_node.of_service(folder)
+    elif node is None:
         node = background.start(folder)
     else:
-        mesh_id = _take_key(invited, folder)
         with node.client() as room:
             if not _company(room, mesh_id):
                 restart(room)
@@ -169,6 +185,68 @@ def join(
             f" {invited.http.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
         )
     typer.echo(f"in the room with {', '.join(names)}; `meshd chat` asks it, `meshd stop` ends this device's node")
+
+
+def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:
+    """Record the consent to upgrades, and return whether a service is to be installed."""
+    asks = sys.stdin is not None and sys.stdin.isatty()
+    if installed(folder) is not None:
+        at_boot = False
+    elif at_boot is None and asks:
+        at_boot = _agrees("Start meshd at every boot, so that this device returns after a power cut?", default=True)
+    elif at_boot is None:
+        typer.echo("to start at every boot, add --at-boot, or run `meshd service install --user` later", err=True)
+    settings = background.settings(folder)
+    if allow_upgrades is None and asks and settings.allow_upgrades is None and not consent.is_given(settings):
+        question = "Let members of this room upgrade meshd here? They can then run any code as this user."
+        allow_upgrades = _agrees(question, default=False)
+    if allow_upgrades is not None:
+        consent.record(folder, allowed=allow_upgrades)
+        if consent.is_given(settings) != allow_upgrades:
+            warn("this device's settings decide about upgrades (allow_upgrades, upgrades_from), and say otherwise")
+    return bool(at_boot)
+
+
+def _agrees(question: str, *, default: bool) -> bool:
+    """The key is here already, so the end of the input means no, and the device joins all the same."""
+    with suppress(typer.Abort):
+        return typer.confirm(question, default=default, err=True)
+    return False
+
+
+def _start_at_boot(folder: Path) -> bool:
+    """Install the service that needs no further rights. Without one the device still joins."""
+    service = choose(per_user=not system.is_admin(), state=folder)
+    try:
+        if service.file.exists():
+            raise LocalError(f"{service.file} starts another node")
+        put_in_place(service)
+    except LocalError as error:
+        warn(f"this device does not start at boot: {error.message}")
+        return False
+    typer.echo(f"it starts at boot ({service.kind}); `meshd leave` undoes that", err=True)
+    if warning := service.warning():
+        warn(warning)
+    return True
+
+
+def doing(state: StateDir = None) -> None:
+    """Say in one line what this device's node does. An invite's line ends with it."""
+    with own_node.ensure(state_dir(state)).client() as room:
+        wait_for(lambda: any(state_of(each) != "starting" for each in models_of(room.get("/status"))), DOING_S)
+        status = room.get("/status")
+    parts = [_doing(model) for model in models_of(status)] or ["takes requests, and waits for the room's first model"]
+    typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows how it goes on")
+
+
+def _doing(model: Document) -> str:
+    if model["layers"]:
+        return f"serves layers {span(model['layers'])} of {model['model']}"
+    if loading := model.get("loading"):
+        return f"is fetching and loading layers {span(loading['layers'])} of {model['model']}"
+    if state_of(model) == "starting":
+        return f"is about to take layers of {model['model']}"
+    return f"holds no layers of {model['model']} ({model.get('reason') or model['state']})"
 
 
 def _company(room: Client, mesh_id: str) -> list[str]:
@@ -192,7 +270,8 @@ def _take_key(link: JoinLink, state: Path) -> str:
             raise
         typer.echo("the invite has ended, but this device has the room's key already", err=True)
         return held.mesh_id()
-    if key != held:
+    if ring is None or key not in ring.keys:
+        consent.record(state, allowed=False)  # it was given to another room
         if ring is not None:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
             mesh_key.save(former, ring)

@@ -89,7 +89,7 @@ def order(client: Client, action: str, **body: str | bool) -> Document:
     return answer
 
 
-def _kept(folder: Path) -> dict[str, bool]:
+def kept(folder: Path) -> dict[str, bool]:
     """The models of `meshd run` that the folder's node loads at its start."""
     from meshd.hosting import kept_models
 
@@ -118,8 +118,8 @@ def returning(folder: Path) -> list[str]:
 
 
 def _no_node(folder: Path) -> str:
-    kept = ", ".join([*_kept(folder), *returning(folder)])
-    return f"{_NO_NODE}: `meshd run MODEL` starts one" + (f", and brings back {kept}" if kept else "")
+    names = ", ".join([*kept(folder), *returning(folder)])
+    return f"{_NO_NODE}: `meshd run MODEL` starts one" + (f", and brings back {names}" if names else "")
 
 
 def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any]]:
@@ -292,11 +292,11 @@ def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> 
 def _end_node(folder: Path) -> str:
     if not background.stop(folder):
         return _no_node(folder)
-    kept = ", ".join(_kept(folder))
+    names = ", ".join(kept(folder))
     _keep(folder, {})
     listed = ", ".join(returning(folder))
     stays = f"; {listed} will return with it, from the room's list" if listed else ""
-    return "stopped this device's node" + (f", and unloaded {kept}" if kept else "") + stays
+    return "stopped this device's node" + (f", and unloaded {names}" if names else "") + stays
 
 
 def _forget(folder: Path, model: str, *, in_room: bool) -> str:
@@ -306,9 +306,9 @@ def _forget(folder: Path, model: str, *, in_room: bool) -> str:
     if name := service.stop_offline(folder, model.partition(",")[0], in_room=in_room):
         spreads = ", and tell the other nodes" if in_room else ""
         return f"{_NO_NODE}; its next start will not load {name}{spreads}"
-    kept = _kept(folder)
-    name = find_model(model.partition(",")[0], [given.partition(",")[0] for given in kept])
+    names = kept(folder)
+    name = find_model(model.partition(",")[0], [given.partition(",")[0] for given in names])
     if name is None:
         raise LocalError(f"{model[:200]!r} is not loaded, as {_NO_NODE}; for another device's node add --url ADDRESS")
-    _keep(folder, {given: here for given, here in kept.items() if given.partition(",")[0] != name})
+    _keep(folder, {given: here for given, here in names.items() if given.partition(",")[0] != name})
     return f"{_NO_NODE}; its next start will not load {name}"

@@ -11,6 +11,7 @@ import typer
 
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError
+from meshd.upgrade.trial import HAND_OVER_S
 
 RESTART_S: Final = 60.0
 
@@ -28,16 +29,16 @@ def wait_for(condition: Callable[[], _T], timeout_s: float = RESTART_S) -> _T | 
     return None
 
 
-def restart(node: Client) -> None:
-    """Return when the node answers again. Raises LocalError."""
+def restart(node: Client, *, anew: bool = False) -> None:
+    """Return when the node answers again. ``anew``: it is to run what is installed now. Raises LocalError."""
     before = wait_for(lambda: _epoch(node))
     try:
-        node.post("/admin/restart")
+        node.post("/admin/restart", {"anew": anew})
     except RequestFailed as error:
         raise LocalError(f"stop this device's node and start it again; it cannot restart itself: {error}") from None
     typer.echo("restarting this device's node", err=True)
-    if not wait_for(lambda: _epoch(node) not in (before, None)):
-        raise LocalError("this device's node has not come back; `meshd start` shows why")
+    if not wait_for(lambda: _epoch(node) not in (before, None), HAND_OVER_S if anew else RESTART_S):
+        raise LocalError("this device's node has not come back; `meshd logs` shows why")
 
 
 def _epoch(node: Client) -> int | None:

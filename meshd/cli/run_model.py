@@ -46,18 +46,19 @@ from meshd.cli.common import (
 from meshd.cli.install import add_engine
 from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
 from meshd.cli.loading import Document, models_of, present, room_models
+from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import with_pictures
 from meshd.client import Client, NoEntry
 from meshd.client.answer import Content
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.errors import LocalError, MeshdError, UsageError
+from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, without_host
 from meshd.vocabulary import MB, is_model_name
 
-DISCOVERY_S: Final = 4.0
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
 _MAX_TOKENS: Final = 2048  # leaves room for reasoning
@@ -249,7 +250,7 @@ class Launch:
         room = self._room or self._start()
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
-            _note(f"its log: {self._folder / background.LOG_FILE}")
+            _note(f"its log: {self._folder / LOG_FILE}")
         try:
             return room, bring_up(room, wanted, digest, here=here, named=given is not None)
         except NoEntry:

@@ -11,10 +11,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from meshd.cli import background
 from meshd.cli.common import Json, StateDir
 from meshd.cli.install import reported
 from meshd.errors import LocalError
 from meshd.identity.state_folder import holder_of
+from meshd.install.bootstrap import InstallFailed
 from meshd.install.services.choice import choose
 from meshd.install.services.service import Service
 
@@ -30,11 +32,7 @@ def install(user: User = False, state: StateDir = None) -> None:
 
     Its settings (model, join …) are in meshd.toml in the state folder. After a change run this again."""
     service = choose(per_user=user, state=state)
-    with reported():
-        service.check_rights()
-        _check_free(service)
-        service.make_state_folder()
-        service.install()
+    put_in_place(service)
     typer.echo(f"installed and started ({service.kind}): {service.file}")
     typer.echo(f"its log: {service.log}")
     if warning := service.warning():
@@ -87,7 +85,19 @@ def describe(service: Service) -> dict[str, Any]:
     }
 
 
-def _check_free(service: Service) -> None:
-    """Refuse if a manually started daemon would block the service from starting."""
-    if not service.file.exists() and (pid := holder_of(service.state)):
-        raise LocalError(f"meshd runs here already (process {pid}): end it with `meshd stop`, then run this again")
+def put_in_place(service: Service) -> None:
+    """Install a service, which takes the place of a node in the background. Raises LocalError."""
+    with reported():
+        service.check_rights()
+        replaces = background.is_plain(service.state)
+        if not (replaces or service.file.exists()) and (pid := holder_of(service.state)):  # it may have flags
+            raise LocalError(f"meshd runs here already (process {pid}): end it with `meshd stop`, then run this again")
+        service.make_state_folder()
+        if replaces:
+            background.stop(service.state)
+        try:
+            service.install()
+        except InstallFailed:
+            if replaces and not holder_of(service.state):
+                background.start(service.state)
+            raise

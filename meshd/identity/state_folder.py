@@ -20,6 +20,8 @@ from meshd.errors import StateError
 
 LOCK_FILE = "lock"
 ADDRESS_FILE = "address"  # "PID EPOCH HOST:PORT": where the latest daemon listened for HTTP
+LOG_FILE = "meshd.log"
+LOG_BYTES = 4 << 20  # then it is rotated
 STORE_FILE = "models-dir"  # where the running node keeps its models
 
 

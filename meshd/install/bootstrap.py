@@ -434,27 +434,28 @@ def _able_to_join() -> Path | None:
     return next((program for program in found if output_of(program, "join", "--help")), None)
 
 
-def _join_and_equip(program: Path, engine: str | None, link: str | None, offer: str) -> int:
-    """Without an ``engine``, the node adds the one that its room needs."""
+def _join_and_equip(program: Path, engine: str | None, join: Sequence[str], offer: str) -> int:
+    """Without an ``engine``, the node adds the one that its room needs. ``join``: the words of ``meshd join``, if any."""
     try:
         # Join first: an engine may take longer to download than the invite lasts. Meanwhile the node must not add one too.
         hold_engines(environment(), held=engine is not None)
-        status = subprocess.call([program, "join", link]) if link else 0
+        status = subprocess.call([program, "join", *join]) if join else 0
         if status or engine in (None, "none"):
             return status
         # A node that has just been started takes up its first engine as it runs.
-        variables = {**os.environ, OFFER_VARIABLE: offer, RESTART_VARIABLE: str(not link)}
+        variables = {**os.environ, OFFER_VARIABLE: offer, RESTART_VARIABLE: str(not join)}
         status = subprocess.call([program, "install", str(engine)], env=variables)
     finally:
         hold_engines(environment(), held=engine == "none")
-    if status and link:
+    if status and join:
         note("this device is in the room and takes requests; it holds layers once it has an engine")
-    return 0 if link else status
+    return 0 if join else status
 
 
-def _run(source: str, engine: str | None, link: str | None, library: str | None) -> int:
+def _run(source: str, engine: str | None, link: str | None, library: str | None, answers: Sequence[str]) -> int:
     if "://" in source and not link:  # only an invite's line names a URL
         raise InstallFailed("this line is cut off before --join; copy the whole line again")
+    again = environment().exists()
     program = (_able_to_join() if link else None) or install(source)
     ours = program.resolve() == _program("meshd").resolve()
     commands = [_program("meshd")] if _WINDOWS else [_program("meshd"), _program("mass-equip")]  # not for Windows
@@ -462,11 +463,20 @@ def _run(source: str, engine: str | None, link: str | None, library: str | None)
     offer = urljoin(source, f"/llama?sha256={library}") if library else ""
     try:
         if ours or not link:
-            status = _join_and_equip(program, engine or (None if link else "auto"), link, offer)
+            status = _join_and_equip(
+                program, engine or (None if link else "auto"), [link, *answers] if link else [], offer
+            )
         else:
-            status = subprocess.call([program, "join", link])
+            status = subprocess.call([program, "join", link, *answers])
         if status == 0 and not link:
-            note("meshd is installed; next: meshd run")
+            note(
+                "meshd is installed; a node that runs takes it up with `meshd upgrade`"
+                if again
+                else "meshd is installed; next: meshd run"
+            )
+        elif status == 0 and (doing := output_of(program, "doing")):  # an older meshd does not say
+            sys.stdout.write(f"{doing}\n")
+            sys.stdout.flush()
     finally:  # last, and after Ctrl-C too: without it no command is found
         if advice:
             note(advice)
@@ -484,9 +494,16 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--llama", metavar="SHA256", help=argparse.SUPPRESS)  # of the inviting node's offer
     parser.add_argument("--join", metavar="LINK", help="join a room with the link of `meshd invite`")
+    for switch_name, text in (
+        ("at-boot", "start at every boot"),
+        ("allow-upgrades", "let the room upgrade meshd here"),
+    ):
+        for flag in (f"--{switch_name}", f"--no-{switch_name}"):
+            shown = argparse.SUPPRESS if "--no-" in flag else f"with --join: {text}, without asking"
+            parser.add_argument(flag, dest="answers", action="append_const", const=flag, default=[], help=shown)
     given = parser.parse_args(argv)
     try:
-        return _run(given.source, given.engine, given.join, given.llama)
+        return _run(given.source, given.engine, given.join, given.llama, given.answers)
     except InstallFailed as error:
         note(f"meshd: {error}")
     except OSError as error:

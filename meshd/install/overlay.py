@@ -16,6 +16,7 @@ from typing import Final
 
 import meshd
 from meshd.install import bootstrap
+from meshd.install.services.systemd import SYSTEM_UNIT
 
 _ABOUT: Final = "overlay.json"
 
@@ -43,7 +44,8 @@ def python_of(place: Path) -> Path:
 
 def installed_python() -> Path:
     """Return the interpreter of the installation, as it is now."""
-    return Path(_installation()["python"])
+    python = Path(_installation()["python"])
+    return python.parent.resolve() / python.name
 
 
 def has_build(place: Path) -> bool:
@@ -73,6 +75,16 @@ def for_node(state: Path, *, adds_engines: bool) -> Path | None:
     if adds_engines and read_only and current(state) is None:
         bootstrap.switch(link_of(state), make(state))
     return current(state)
+
+
+def for_commands(state: Path) -> Path | None:
+    """Return the overlay whose meshd the command line is to run, so that it has its node's version.
+
+    What a sandboxed service has written never runs outside its sandbox, and what one user has written never as another.
+    """
+    if is_entered() or (place := current(state)) is None or not has_build(place) or SYSTEM_UNIT.exists():
+        return None
+    return place if sys.platform == "win32" or place.stat().st_uid == os.geteuid() else None
 
 
 def _installation() -> dict[str, str]:

@@ -108,6 +108,18 @@ def read(path: Path) -> str:
     return ""
 
 
+def tail(log: Path, count: int, after: int | None) -> tuple[list[str], int]:
+    """Return the last ``count`` whole lines of a log, or all ``after`` a cursor, and the cursor for the next call."""
+    with contextlib.suppress(OSError), log.open("rb") as file:
+        size, known = file.seek(0, os.SEEK_END), after or 0
+        start = file.seek(max(known if known <= size else 0, size - MAX_OUTPUT))  # a shorter file was rotated
+        data = file.read(MAX_OUTPUT)
+        whole = data[: data.rfind(b"\n") + 1]
+        lines = whole.decode("utf-8", "replace").splitlines()
+        return lines if after is not None else lines[max(len(lines) - count, 0) :], start + len(whole)
+    return [], after or 0
+
+
 def kill_tree(pid: int) -> None:
     """Kill a process and, where /proc lists them, its descendants. Those of other users stay."""
     for each in [pid, *(system.descendants(pid) if sys.platform in ("linux", "android") else ())]:

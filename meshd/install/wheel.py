@@ -6,10 +6,12 @@ The build is reproducible: the same files give the same bytes, so a hash that wa
 from __future__ import annotations
 
 import base64
+import functools
 import hashlib
 import io
+import re
 import zipfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import metadata
 from pathlib import Path
 from typing import Final
@@ -35,18 +37,30 @@ _SUFFIXES: Final = frozenset({".py", ".typed", ".c", ".cmake", ".txt", ".html", 
 def own_wheel() -> bytes:
     """Return the content of `WHEEL_NAME`. Raises LocalError."""
     try:
-        return pack(_INFO, _package_files() | _metadata_files())
+        return pack(_INFO, dict(_package_files()) | _metadata_files())
     except metadata.PackageNotFoundError:
         raise LocalError("this meshd is not installed, so it has no wheel; in its checkout: pip install -e .") from None
     except OSError as error:
         raise LocalError(f"the files of this meshd cannot be read ({error}); install it again") from error
 
 
-def _package_files() -> dict[str, bytes]:
-    found = {path.relative_to(_PACKAGE.parent).as_posix(): path for path in _PACKAGE.rglob("*")}
-    return {
-        name: path.read_bytes() for name, path in sorted(found.items()) if path.suffix in _SUFFIXES and "/." not in name
-    }
+@functools.cache
+def own_build() -> str:
+    """Return the `build_hash` of this meshd, as its files were at the first call. Raises OSError."""
+    return build_hash(_package_files())
+
+
+def build_hash(files: Iterable[tuple[str, bytes]]) -> str:
+    """Return the hash of a wheel's files, which are sorted by name. The wheel's own bytes differ with the device's zlib."""
+    total = hashlib.sha256()
+    for name, data in files:
+        total.update(f"{name}\0{_digest(data)}\n".encode())
+    return total.hexdigest()
+
+
+def _package_files() -> Iterator[tuple[str, bytes]]:
+    names = (path.relative_to(_PACKAGE.parent).as_posix() for path in _PACKAGE.rglob("*") if path.suffix in _SUFFIXES)
+    return ((name, (_PACKAGE.parent / name).read_bytes()) for name in sorted(names) if "/." not in name)
 
 
 def _metadata_files() -> dict[str, bytes]:
@@ -55,6 +69,8 @@ def _metadata_files() -> dict[str, bytes]:
     if installed is None:
         raise metadata.PackageNotFoundError
     texts = {name: installed.read_text(name) for name in ("METADATA", "entry_points.txt", "licenses/LICENSE")}
+    # A checkout keeps the metadata of the day on which it was installed.
+    texts["METADATA"] = re.sub(r"(?m)^Version: .*", f"Version: {__version__}", texts["METADATA"] or "", count=1)
     return {f"{_INFO}/{name}": text.encode() for name, text in texts.items() if text}
 
 

@@ -17,6 +17,9 @@ from meshd.vocabulary import Endpoint
 SECRET_BYTES: Final = 18
 _TOKEN_CHARS: Final = 40  # base32 of the secret, 4 bytes of key id and 3 of checksum
 _LINK: Final = re.compile(r"([\w.:\[\]-]{1,300})/join/?(?:\\?#|%23)(\w*)", re.ASCII | re.IGNORECASE)
+_SHORT: Final = re.compile(r"(?:http://)?([\w.:\[\]-]{1,300})/((?:[a-z0-9]-?){1,40})", re.ASCII | re.IGNORECASE)
+_CODE_CHARS: Final = 18  # 90 bits; two more characters catch typos
+_HTTP_PORT: Final = 8090
 
 # Downloads the wheel past any proxy, checks its hash and runs the installer in it. The code has no character that sh, zsh, fish,
 # cmd or PowerShell expands between double quotes.
@@ -43,7 +46,7 @@ class JoinLink:
     @property
     def token(self) -> str:
         body = self.secret + self.key_id
-        return base64.b32encode(body + hashlib.sha256(body).digest()[:3]).decode().lower()
+        return _base32(body + hashlib.sha256(body).digest()[:3])
 
     def __str__(self) -> str:
         return f"http://{self.http}/join#{self.token}"
@@ -52,13 +55,12 @@ class JoinLink:
     def parse(cls, text: str) -> JoinLink:
         """Find the link in pasted text. Raises UsageError, which does not show the secret."""
         found = _LINK.search(text)
+        if found is None and (short := _SHORT.fullmatch(text.strip())) and short[2].lower() != "join":
+            typed = ShortLink.parse(short[1], short[2])
+            return cls(typed.http, typed.secret, b"")
         if found is None:
             raise UsageError(_not_a_link(text))
-        try:
-            http = Endpoint.parse(found[1], 80)
-        except ValueError as error:
-            raise UsageError(f"the link's address is damaged ({error}); copy the whole link again") from None
-        token = found[2].lower()
+        http, token = _address(found[1], 80), found[2].lower()
         if len(token) != _TOKEN_CHARS:
             raise UsageError(f"the link has {len(token)} characters after # instead of {_TOKEN_CHARS}; copy it again")
         raw = base64.b32decode(token, casefold=True) if re.fullmatch("[a-z2-7]+", token) else b""
@@ -66,6 +68,49 @@ class JoinLink:
         if link.token != token:
             raise UsageError("the link has a typo after #; copy it again")
         return link
+
+
+@dataclass(frozen=True, slots=True)
+class ShortLink:
+    """An invite to be typed: ``10.0.0.11/abcd-efgh-ijkl-mnop-qrst``. The secret of its `JoinLink` follows from its ``code``."""
+
+    http: Endpoint
+    code: str = field(repr=False)
+
+    @classmethod
+    def of(cls, http: Endpoint, random: bytes) -> ShortLink:
+        return cls(http, _base32(random)[:_CODE_CHARS])
+
+    @classmethod
+    def parse(cls, address: str, groups: str) -> ShortLink:
+        """Raises UsageError. The digits that base32 lacks stand for the letters that they look like."""
+        typed = groups.lower().translate(str.maketrans("0189", "olbg", "-"))
+        link = cls(_address(address, _HTTP_PORT), typed[:_CODE_CHARS])
+        if typed != link._checked:
+            raise UsageError("the code after / has a typo; it is five groups of four characters")
+        return link
+
+    @property
+    def secret(self) -> bytes:
+        return hashlib.sha256(f"meshd short link {self.code}".encode()).digest()[:SECRET_BYTES]
+
+    @property
+    def _checked(self) -> str:
+        return self.code + _base32(hashlib.sha256(self.code.encode()).digest())[:2]
+
+    def __str__(self) -> str:
+        return f"{str(self.http).removesuffix(f':{_HTTP_PORT}')}/{'-'.join(re.findall('....', self._checked))}"
+
+
+def _base32(data: bytes) -> str:
+    return base64.b32encode(data).decode().lower()
+
+
+def _address(text: str, port: int) -> Endpoint:
+    try:
+        return Endpoint.parse(text, port)
+    except ValueError as error:
+        raise UsageError(f"the link's address is damaged ({error}); copy the whole link again") from None
 
 
 def _not_a_link(text: str) -> str:

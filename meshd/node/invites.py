@@ -31,7 +31,7 @@ from meshd.install import offer
 from meshd.install.downloads import PIECE
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.invites import exchange
-from meshd.invites.link import SECRET_BYTES, JoinLink, ask_line, ask_link, install_line
+from meshd.invites.link import SECRET_BYTES, JoinLink, ShortLink, ask_line, ask_link, install_line
 from meshd.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Welcome
 from meshd.invites.service import InviteService
 from meshd.node.listen import Sockets
@@ -54,14 +54,17 @@ _LOCAL: Final = (
 
 
 class InviteApi:
-    """``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin."""
+    """``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin.
+
+    With ``anew`` it begins in a new process, which runs what is installed now.
+    """
 
     def __init__(
         self, node: ThisNode, invites: InviteService, *, config: Config, sockets: Sockets, reload: Callable[[], Config]
     ) -> None:
         self._node, self._invites, self._table = node, invites, invites.table
         self._config, self._reload = config, reload
-        self.restart = trio.Event()
+        self.restart, self.anew = trio.Event(), False
         self._keyless = invites.table.ring is None  # for all of this run
         self._http, self._mesh = sockets.http, sockets.mesh
         self._wheel = b""
@@ -98,12 +101,13 @@ class InviteApi:
         wheel = b"" if ask_only else await self._own_wheel()
         room_key = (self._table.ring or self._make_key()).first
         http, *others = self._addresses(request)
+        typed = None
         if ask_only:
             guest = f"mesh-ask-{secrets.token_hex(16)}"
             key, link, line = guest.encode(), ask_link(http, guest), ask_line(http, guest)
         else:
-            secret = secrets.token_bytes(SECRET_BYTES)
-            key, link = exchange.invite_key(secret), str(JoinLink(http, secret, room_key.key_id()))
+            typed = ShortLink.of(http, secrets.token_bytes(SECRET_BYTES))
+            key, link = exchange.invite_key(typed.secret), str(JoinLink(http, typed.secret, room_key.key_id()))
             line = self._line(wheel, f"http://{http}", link)
         self._table.add(key, room_key, ask_only=ask_only, ttl_s=ttl_s, now=self._invites.now())
         await self._invites.save()
@@ -122,6 +126,7 @@ class InviteApi:
             {
                 "line": line,
                 "link": link,
+                "short_link": typed and str(typed),
                 "ask_only": ask_only,
                 "expires_s": ttl_s,
                 "allows": _GUEST_MAY if ask_only else _DEVICE_MAY,
@@ -167,8 +172,9 @@ class InviteApi:
         return json_response({"revoked": count, "unreached": unreached})
 
     async def _start_over(self, request: Request, _writer: Writer) -> Response:
-        read_json(request.body.strip() or b"{}")
+        anew = read_json(request.body.strip() or b"{}").flag("anew")
         self._reload()
+        self.anew = anew
         self.restart.set()
         return json_response({"state": "draining"})
 

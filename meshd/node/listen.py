@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -26,23 +29,26 @@ from meshd.system import socket_owner
 from meshd.vocabulary import Endpoint
 
 READ_KEY_POLL_S: Final = 2.0
+_HELD: Final = "_MESHD_HTTP_SOCKETS"  # "ADDRESS DESCRIPTOR…"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sockets:
-    """The bound sockets. Links (TCP) and gossip (UDP) share a port."""
+    """The bound sockets. Links (TCP) and gossip (UDP) share a port. ``inherited``: clients may be waiting already."""
 
     web: list[trio.SocketListener]
     links: list[trio.SocketListener]
     udp: list[UdpSocket]
+    inherited: bool = False
 
-    @property
+    @cached_property
     def mesh(self) -> Endpoint:
         """Where links and gossip listen, the port resolved."""
         return pool.bound(self.links)[0]
 
-    @property
+    @cached_property
     def http(self) -> Endpoint:
+        """Where HTTP listens. It is still known while a node that has closed the port hands its work over."""
         return pool.bound(self.web)[0]
 
 
@@ -52,11 +58,37 @@ async def bound(config: Config) -> AsyncIterator[Sockets]:
     if config.http is None or config.mesh is None:
         raise LocalError("no address to listen on")
     async with contextlib.AsyncExitStack() as stack:
-        web = await server.listen([config.http])
+        held = _inherit(config.http)
+        web = held or await server.listen([config.http])
         stack.push_async_callback(_close, web)
         links = await pool.listen(config.mesh)
         stack.push_async_callback(_close, links)
-        yield Sockets(web, links, bind_udp(Endpoint(config.mesh.host, pool.bound(links)[0].port)))
+        yield Sockets(web, links, bind_udp(Endpoint(config.mesh.host, pool.bound(links)[0].port)), bool(held))
+
+
+def hold(config: Config, sockets: Sockets) -> None:
+    """Keep the HTTP port open for the next run, in this process or its successor. Clients then wait and are not refused."""
+    if sys.platform != "win32":
+        numbers = [os.dup(listener.socket.fileno()) for listener in sockets.web]
+        for number in numbers:
+            os.set_inheritable(number, True)
+        os.environ[_HELD] = " ".join(map(str, (config.http, *numbers)))
+
+
+def held_descriptors() -> list[int]:
+    """Return what `hold` keeps open."""
+    return [int(word) for word in os.environ.get(_HELD, "").split()[1:]]
+
+
+def _inherit(http: Endpoint) -> list[trio.SocketListener]:
+    held = [socket.socket(fileno=number) for number in held_descriptors()]
+    if os.environ.pop(_HELD, "").partition(" ")[0] != str(http):  # the settings have changed
+        for each in held:
+            each.close()
+        return []
+    for each in held:
+        each.set_inheritable(False)
+    return [trio.SocketListener(trio.socket.from_stdlib_socket(each)) for each in held]
 
 
 async def _close(listeners: list[trio.SocketListener]) -> None:

@@ -72,7 +72,7 @@ def test_a_system_unit_needs_root_and_runs_as_who_called_sudo(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(systemd_unit, "has_systemd", lambda: True)
-    monkeypatch.setattr("meshd.install.services.systemd._SYSTEM_UNIT", tmp_path / "meshd.service")
+    monkeypatch.setattr("meshd.install.services.systemd.SYSTEM_UNIT", tmp_path / "meshd.service")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert run(["service", "install", "--state-dir", str(tmp_path)]) == 1
     assert "--user" in capsys.readouterr().err

@@ -137,7 +137,7 @@ def test_help_and_version_are_there_under_other_names(
         (["status", "http://127.0.0.1:8090"], "an address is given as --url ADDRESS"),
         (["status", "127.0.0.1:8090"], "an address is given as --url ADDRESS"),
         (["drain", "n2"], "a node is given as --url ADDRESS"),
-        (["restart"], "No such command 'restart': use meshd stop"),
+        (["update"], "No such command 'update': use meshd upgrade"),
         (["stats"], "No such command 'stats'; did you mean 'status'"),
         (["wait", "--timeout", "soon"], "'soon' is not a time in seconds, such as 90 or 15m"),
         (["elect", "--seed", "127.0.0.1:9", "--capacity-mb", "much"], "'much' is not a size in MB"),

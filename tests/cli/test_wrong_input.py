@@ -151,11 +151,6 @@ def test_a_missing_engine_is_named_before_the_download(refusal, model, extras, c
     assert cure in refusal(f"run {model}", extras)
 
 
-def test_an_invite_needs_a_node(refusal, monkeypatch):
-    monkeypatch.setenv("MESHD_HTTP", "127.0.0.1:1")
-    assert "meshd run MODEL" in refusal("invite")
-
-
 def test_an_unreachable_hub_is_one_warning_and_one_error(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("HF_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setattr("time.sleep", lambda _: None)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from meshd.cli.invite import qr_text
 from meshd.errors import BadFrame, UsageError
 from meshd.invites import exchange
-from meshd.invites.link import JoinLink, install_line
+from meshd.invites.link import JoinLink, ShortLink, install_line
 from meshd.invites.messages import Welcome
 from meshd.links.codec import pack
 from meshd.node.invites import qr_rows
@@ -84,6 +84,17 @@ def test_a_wrong_link_gets_its_cure_and_is_not_shown(text, cure):
 def test_damage_never_yields_another_secret(at, removed, inserted):
     with contextlib.suppress(UsageError):
         assert JoinLink.parse(str(LINK)[:at] + inserted + str(LINK)[at + removed :]).secret == LINK.secret
+
+
+def test_a_short_link_is_typed_in_any_case_and_its_typos_are_caught():
+    short = ShortLink.of(LINK.http, bytes(range(100, 118)))
+    text = str(short)
+    assert len(text) == len("192.0.2.7/abcd-efgh-ijkl-mnop-qrst")
+    for typed in (text, text.upper(), text.replace("-", ""), f"http://{text.replace('/', ':8090/')}\n"):
+        assert JoinLink.parse(typed) == JoinLink(LINK.http, short.secret, b"")
+    for wrong in (text[:-1], text.replace("/m", "/n")):
+        with pytest.raises(UsageError, match="typo"):
+            JoinLink.parse(wrong)
 
 
 def test_no_shell_expands_the_line():

@@ -37,7 +37,15 @@ def device(folder, *settings):
 def paste(line, state):
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     variables = {**os.environ, "PATH": path, "MESHD_STATE_DIR": str(state), "XDG_DATA_HOME": str(state)}
-    return subprocess.run(["sh", "-c", line], env=variables, capture_output=True, text=True, timeout=120, check=False)
+    return subprocess.run(
+        ["sh", "-c", line],
+        env=variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -76,6 +84,7 @@ def test_one_line_makes_a_room_of_two(room):
     assert "open itself to the network" in room.invited.stderr
     assert room.made["link"].startswith(f"http://{LAN}:")
     assert "in the room with first" in room.pasted.stdout
+    assert room.pasted.stdout.splitlines()[-1].startswith("this device ")
     assert mesh_key.load(room.first.state / "mesh.key") == mesh_key.load(room.second.state / "mesh.key")
     assert not (room.second.state / "meshd-env").exists()
 

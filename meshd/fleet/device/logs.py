@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
 import time
 
 from meshd.fleet.device import places, service
+from meshd.install import shell
 from meshd.install.shell import run
 
 _LEVELS = ("ERROR",) * 4 + ("WARNING", "INFO", "INFO", "DEBUG")  # by syslog priority
-_MAX_BYTES = 4 << 20
 
 
 def tail(count: int, cursor: str = "") -> tuple[list[str], str]:
     """Return the last ``count`` lines, or all lines after ``cursor``, and the cursor for the next call."""
     kind = service.kind()
     if not kind.startswith("systemd"):
-        return _from_file(count, cursor)
+        found, end = shell.tail(places.log(), count, int(cursor) if cursor else None)
+        return found, str(end)
     user = kind.split()[1:]
     which = [f"--after-cursor={cursor}"] if cursor else ["-n", str(count)]
     output = run(["journalctl", *user, "-u", "meshd", *which, "--all", "-o", "json", "--no-pager"], privileged=not user)
@@ -30,18 +29,6 @@ def tail(count: int, cursor: str = "") -> tuple[list[str], str]:
         lines.append(f"{when} {level} {text.removeprefix(f'{level} ')}")
         cursor = entry["__CURSOR"]
     return lines, cursor
-
-
-def _from_file(count: int, cursor: str) -> tuple[list[str], str]:
-    with contextlib.suppress(OSError), places.log().open("rb") as file:
-        size = file.seek(0, os.SEEK_END)
-        known = int(cursor or 0)
-        start = file.seek(max(known if known <= size else 0, size - _MAX_BYTES))  # a shorter file was rotated
-        data = file.read(_MAX_BYTES)
-        whole = data[: data.rfind(b"\n") + 1]
-        lines = whole.decode("utf-8", "replace").splitlines()
-        return lines if cursor else lines[-count:], str(start + len(whole))
-    return [], cursor
 
 
 def last_words() -> str:

@@ -13,7 +13,7 @@ from meshd.install.services.keepalive import STOP_S, WATCHDOG_S
 CRON_MARK = "# meshd"
 
 
-def _unit_word(text: str) -> str:
+def unit_word(text: str) -> str:
     """Quote an ExecStart argument for systemd, escaping % (specifier), $ (variable), quotes and backslashes."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
     return f'"{escaped}"'
@@ -44,7 +44,7 @@ def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equi
     only to its state folder.
     """
     who = f"User={user}\n" if user else ""
-    walls = f"{_WALLS}ReadWritePaths={_unit_word(str(state))}\n" if user else ""
+    walls = f"{_WALLS}ReadWritePaths={unit_word(str(state))}\n" if user else ""
     return f"""\
 # Written by {author}; overwritten by its next run.
 [Unit]
@@ -57,7 +57,7 @@ StartLimitIntervalSec=0
 Type=notify
 NotifyAccess=main
 WatchdogSec={WATCHDOG_S}
-{who}ExecStart={_unit_word(str(meshd))} start --state-dir {_unit_word(str(state))}
+{who}ExecStart={unit_word(str(meshd))} start --state-dir {unit_word(str(state))}
 Restart=always
 RestartSec=2
 RestartPreventExitStatus=2

@@ -32,6 +32,12 @@ def choose(*, per_user: bool, state: Path | None) -> Service:
     return manager(folder, owner, per_user, lasting(Path(sys.executable).with_name("meshd")), AUTHOR)
 
 
+def installed(state: Path) -> Service | None:
+    """Return the service that starts the node of a state folder at boot, if there is one."""
+    services = (choose(per_user=per_user, state=state) for per_user in (True, False))
+    return next((service for service in services if service.is_installed()), None)
+
+
 def _state_of(owner: str) -> Path:
     """Return the owner's state folder. Under sudo, the keys and models are in the calling user's."""
     if owner == getpass.getuser():

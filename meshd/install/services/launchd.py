@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import plistlib
 import sys
+from html import escape
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,9 @@ class LaunchdJob(Service):
     @property
     def file(self) -> Path:
         return (Path.home() / "Library/LaunchAgents" if self.per_user else _DAEMONS) / f"{_LABEL}.plist"
+
+    def is_installed(self) -> bool:
+        return f"<string>{escape(str(self.state), quote=False)}</string>" in shell.read(self.file)
 
     def install(self) -> None:
         self._unload()

@@ -48,6 +48,10 @@ class Service(ABC):
         """The command that follows the daemon's log."""
         return f"tail -f {shlex.quote(str(folder_of(self.state) / 'log'))}"
 
+    def is_installed(self) -> bool:
+        """Whether the service is there, and is that of this state folder."""
+        return self.file.exists()
+
     def check_rights(self) -> None:
         if not self.per_user and not system.is_admin():
             raise InstallFailed(

@@ -9,7 +9,7 @@ from meshd.install import shell
 from meshd.install.services import boot_files
 from meshd.install.services.service import PATIENCE_S, FileService
 
-_SYSTEM_UNIT: Final = Path("/etc/systemd/system/meshd.service")
+SYSTEM_UNIT: Final = Path("/etc/systemd/system/meshd.service")
 _WRITE: Final = 'umask 022 && mkdir -p "${0%/*}" && cat > "$0.new" && mv "$0.new" "$0"'  # in a shell, for sudo
 
 
@@ -25,11 +25,14 @@ class SystemdUnit(FileService):
 
     @property
     def file(self) -> Path:
-        return Path.home() / ".config/systemd/user/meshd.service" if self.per_user else _SYSTEM_UNIT
+        return Path.home() / ".config/systemd/user/meshd.service" if self.per_user else SYSTEM_UNIT
 
     @property
     def log(self) -> str:
         return " ".join(["journalctl", *self._scope, "-u meshd -f"])
+
+    def is_installed(self) -> bool:
+        return f"--state-dir {boot_files.unit_word(str(self.state))}" in shell.read(self.file)
 
     def is_current(self) -> bool:
         return (

@@ -1,0 +1,65 @@
+"""This device's node for the commands that need one: it is started if none runs. Errors: LocalError, UsageError."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from meshd.cli import background
+from meshd.cli.background import RunningNode
+from meshd.cli.bring_up import bring_up
+from meshd.cli.install import reported
+from meshd.cli.loaded import foreign_urls, kept, returning
+from meshd.cli.loading import room_models
+from meshd.cli.restart import wait_for
+from meshd.errors import LocalError
+from meshd.identity import node_key
+from meshd.identity.state_folder import holder_of
+from meshd.install.services.choice import installed
+
+MEET_S: Final = 15.0
+DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
+
+
+def ensure(folder: Path) -> RunningNode:
+    """Return the folder's node. A service of the user's own that is stopped is started, else a node in the background."""
+    if (node := background.find(folder)) is not None:
+        return node
+    if (service := installed(folder)) is not None and service.per_user:
+        with reported():
+            service.install()
+        node = of_service(folder)
+    else:
+        node = background.start(folder)
+    typer.echo(f"started this device's node at {node.url}; `meshd stop` ends it", err=True)
+    return node
+
+
+def of_service(folder: Path) -> RunningNode:
+    """Wait for the node that a service is starting."""
+    if (node := wait_for(lambda: background.find(folder), background.START_S)) is None:
+        raise LocalError(f"the service's node did not start: {background.last_error(folder)}")
+    return node
+
+
+def url(folder: Path, state: Path | None = None) -> str:
+    """Return the address of the node that answers on this device, which may be a container's or another user's."""
+    return next(iter(foreign_urls(None, state)), None) or ensure(folder).url
+
+
+def url_for_asking(folder: Path) -> str | None:
+    """Like `url`, but return only when the room's model answers. None if no node has run here that could have a model."""
+    if holder_of(folder):
+        return background.own_url(folder)
+    if node_key.show(folder) is None or foreign_urls(None, None):
+        return None
+    settings = background.settings(folder)
+    if not (settings.models or settings.join or settings.mesh_key_path.exists() or kept(folder) or returning(folder)):
+        return None
+    node = ensure(folder)
+    with node.client() as room:
+        if served := wait_for(lambda: room_models(room.get("/mesh/peers")), MEET_S):
+            bring_up(room, next(iter(served)), "", here=False, named=False)
+    return node.url

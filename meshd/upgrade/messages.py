@@ -1,0 +1,73 @@
+"""What the upgrading command asks of a node. Each stream is one order and one answer."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Final, Literal
+
+from msgspec import Meta
+
+from meshd.links.codec import Packed
+
+MAX_TRIAL_S: Final = 86_400
+
+BuildHash = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+Version = Annotated[str, Meta(pattern=r"\A[0-9][0-9A-Za-z.+]{0,63}\Z")]
+Reason = Annotated[str, Meta(max_length=1000)]
+Phase = Literal["idle", "preparing", "prepared", "leaving", "trial"]
+
+
+class AskBuild(Packed, frozen=True):
+    """Asks for a `NodeBuild`, which is also the answer to the orders that change something."""
+
+    KIND: ClassVar[str] = "upgrade.look"
+
+
+class NodeBuild(Packed, frozen=True):
+    """What a node runs, and how far its upgrade is.
+
+    ``refusal`` says why it takes no build from the node that asks. ``failure`` says why the last build was not taken, and
+    ``trouble`` why one of its models has failed.
+    """
+
+    KIND: ClassVar[str] = "upgrade.build"
+
+    version: Version
+    build: BuildHash
+    phase: Phase
+    refusal: Reason = ""
+    failure: Reason = ""
+    trouble: Reason = ""
+
+
+class AskWheel(Packed, frozen=True):
+    """Asks for the `BuildWheel` that a node runs."""
+
+    KIND: ClassVar[str] = "upgrade.fetch"
+
+
+class BuildWheel(Packed, frozen=True):
+    """A build. As an order: install it beside the running one."""
+
+    KIND: ClassVar[str] = "upgrade.wheel"
+
+    version: Version
+    build: BuildHash
+    wheel: Annotated[bytes, Meta(max_length=32 << 20)]
+
+
+class TryBuild(Packed, frozen=True):
+    """Hand the running answers over, and run the prepared build. Go back unless a `BuildVerdict` keeps it within ``trial_s``."""
+
+    KIND: ClassVar[str] = "upgrade.try"
+
+    build: BuildHash
+    trial_s: Annotated[float, Meta(gt=0, le=MAX_TRIAL_S)]
+
+
+class BuildVerdict(Packed, frozen=True):
+    """Ends a trial. The build on trial receives it, so a build that could not be upgraded again is never kept."""
+
+    KIND: ClassVar[str] = "upgrade.verdict"
+
+    build: BuildHash
+    keep: bool
