@@ -1,7 +1,8 @@
 """Guides: what the exit needs beyond `Sampling` to draw under a constraint, or to score a prompt. Pure.
 
 A guide travels with each step that draws. It holds the constraint and the whole answer until that exit has replied once, and then
-only the new ids. An exit that cannot follow a guide ignores the step, and the entry sends a lost step again in full.
+only the new ids, which a speculative step has in `Step.recent` and `Step.guess`. An exit that cannot follow a guide ignores
+the step, and the entry sends a lost step again in full.
 
 Released hops drop the fields that they do not know, but pass on a step's history. So a guide travels at the end of the history,
 and only the exit must be of a version that reads it.

@@ -247,7 +247,10 @@ class HopSession:
         if self._is_void(step):
             return []
         if step.guide is not None and len(step.plan.route) == 1:
-            self._guide = step.guide.after(self._guide)
+            guide = step.guide
+            if step.speculative:  # it names the ids up to its first row anyway
+                guide = structs.replace(guide, ids=(*step.recent, *step.guess[: step.start - step.final + 1]))
+            self._guide = guide.after(self._guide)
             if self._guide is None:
                 return []
             step = structs.replace(step, guide=self._guide)

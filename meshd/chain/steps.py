@@ -268,7 +268,9 @@ class StepBuilder:
         doubted = max(self._guessed.start, final - MAX_GUESS)
         targets = tuple(self.ids[start + 1 : min(start + n + 1, self.prompt_len)]) if self.scoring else ()
         emit += len(targets)
-        guide = self._guide(route[-1], assumed, targets) if emit and self._constraint else None
+        guide = None
+        if emit and self._constraint:
+            guide = Guide(None, doubted - self.prompt_len, ()) if assumed else self._guide(route[-1], targets)
         needs_history = emit and not guide and self._sampling.needs_history
         return Step(
             plan=self._plan(attempt, route),
@@ -289,10 +291,10 @@ class StepBuilder:
         """What hop 0 gets for the ``ids`` from ``start`` on."""
         return pack_ids(ids) + self._pictures.rows(start, start + len(ids)) if self._pictures else pack_ids(ids)
 
-    def _guide(self, exit_hop: Hop, assumed: tuple[int, ...], targets: tuple[int, ...]) -> Guide:
+    def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
         known = self.guided.get(exit_hop, 0)
         constraint = None if exit_hop in self.guided else self._constraint
-        return Guide(constraint, known, (*self.ids[self.prompt_len + known :], *assumed), targets)
+        return Guide(constraint, known, tuple(self.ids[self.prompt_len + known :]), targets)
 
     def _plan(self, attempt: int, route: Route) -> Plan:
         """An attempt has one route, so its steps share one plan."""
