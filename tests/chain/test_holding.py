@@ -5,9 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.chain.effects import Abort
 from meshd.chain.hop import HeldSteps
 from meshd.chain.hops import HopTable
-from meshd.chain.messages import Need, Step
+from meshd.chain.messages import Need, Skipped, Step, Void
 from meshd.inference.engine import Ran
 from tests.chain.steps import STEP, A, changed
 from tests.chain.test_hops import compute, hops, sent
@@ -91,3 +92,26 @@ def test_what_an_engine_lost_is_not_in_doubt_any_more() -> None:
     holding.ran(WINDOW)
     holding.lost(2)
     assert (holding.have, holding.sure) == (2, 2)
+
+
+def speculative(seq, *guess):
+    """The step of the last of these guesses, which begin at position 4."""
+    return changed(STEP, seq=seq, start=3 + len(guess), n=1, emit=1, rows=b"x" * 16, guess=guess)
+
+
+def test_a_speculative_step_runs_only_on_the_guesses_that_it_names():
+    assert compute(after_window().receive(speculative(3, 40, 50, 60, 70), A, 1.0)).run.start == 7
+    for guess in ((40, 51, 60, 70), (40, 50, 60, 70, 80)):
+        assert [message for _, message in sent(after_window().receive(speculative(3, *guess), A, 1.0))] == [
+            Skipped(STEP.session, STEP.attempt, 3)
+        ]
+
+
+def test_a_wrong_guess_ends_the_steps_that_run_wait_or_are_still_to_come():
+    table, entry = after_window(), STEP.plan.entry
+    running = compute(table.receive(speculative(3, 40, 50, 60, 70), A, 1.0))
+    assert table.receive(speculative(4, 40, 50, 60, 70, 80), A, 1.0) == []
+    assert table.receive(Void(STEP.session, STEP.attempt, 5), entry, 1.0) == [Abort(STEP.session, running.ticket)]
+    assert table.receive(speculative(5, 40, 50, 60, 70, 80, 90), A, 1.0) == []
+    assert compute(table.receive(next_step(5, (40,), seq=6), A, 1.0)).run.start == 5
+    assert table.receive(Void(STEP.session, STEP.attempt, 6), entry, 1.0) == [], "a step with a final id is never void"

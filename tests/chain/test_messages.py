@@ -21,8 +21,10 @@ from meshd.chain.messages import (
     Plan,
     Progress,
     Reply,
+    Skipped,
     Step,
     Trace,
+    Void,
     read_untrusted,
 )
 from meshd.errors import BadFrame
@@ -115,6 +117,8 @@ others = st.one_of(
         counts,
         st.binary(max_size=20).map(lambda ids: ids * 4),
     ),
+    st.builds(Void, st.just(SESSION), counts, counts),
+    st.builds(Skipped, st.just(SESSION), counts, counts),
     st.builds(Opened, st.just(SESSION), counts, ranges, have),
     st.builds(Lost, st.just(SESSION), counts, st.just(NODE), ranges, st.sampled_from(LossReason), st.text(max_size=64)),
     st.builds(Ask, st.just(SESSION), counts, counts),

@@ -93,6 +93,9 @@ class HashWorker:
         taken, self._arrivals = self._arrivals, []
         return taken
 
+    def withdrawn(self, number: int, /) -> bool:
+        return number not in self._calls
+
     def reply(self, number: int, message: Message | None = None) -> None:
         self._outcomes.append((number, message or framing.DONE))
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import ctypes
 import functools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final
 
 import numpy as np
@@ -24,6 +25,7 @@ F32, F16 = 0, 1
 COMPUTE: Final = 16  # the flag of a node that is to be computed
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)
 _OPERATORS: Final = 96  # the library has at least so many
 
 
@@ -142,12 +144,24 @@ class CpuBackend:
         registry = _ADDRESS(backend_call("dev_backend_reg", _ADDRESS, found))
         setter = backend_call("reg_get_proc_address", _ADDRESS, registry, b"ggml_backend_set_n_threads")
         self._set_threads = ctypes.CFUNCTYPE(None, _ADDRESS, ctypes.c_int)(setter)
+        setter = backend_call("reg_get_proc_address", _ADDRESS, registry, b"ggml_backend_set_abort_callback")
+        self._set_abort = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS)(setter)
         self._compute = function("backend_graph_compute", ctypes.c_int, _ADDRESS, _ADDRESS)
         self.use_threads(threads)
 
     def use_threads(self, threads: int) -> None:
         """Change the number of threads. No bit of a result depends on it."""
         self._set_threads(self._handle, threads)
+
+    @contextmanager
+    def abortable(self, unwanted: Callable[[], bool] | None) -> Iterator[None]:
+        """Ask ``unwanted`` after every node. Once it says so, `compute` fails with its graph half done."""
+        callback = _ABORT_CALLBACK(lambda _data: unwanted()) if unwanted else None
+        self._set_abort(self._handle, callback, None)
+        try:
+            yield
+        finally:
+            self._set_abort(self._handle, None, None)
 
     def compute(self, graph: Graph) -> None:
         if status := self._compute(self._handle, graph.handle):

@@ -417,7 +417,7 @@ class LlamaStage:
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
         rotary, joined = _rotary(items), joined_at(items[0].spans, items[0].start) is not None
         tokens = _tokens(items) if self._uncut and not how.get("head_only") else ()
-        with self._products.lock:
+        with self._products.lock, self._backend.abortable(items[0].unwanted if len(items) == 1 else None):
             answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
             matmul = self._products.plan(len(rows)) if answers else None
             for segment in self._segments_of(layers):

@@ -29,6 +29,7 @@ from meshd.links.interface import Message
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
 _HEARTBEAT_S: Final = 0.25
+_LOOK_S: Final = 0.002  # a computation looks this often whether it is still wanted
 _REST_S: Final = 0.05  # how long the rest of a frame is awaited: later calls wait behind it
 
 
@@ -60,6 +61,7 @@ class WorkerLink:
         self._decoder = framing.CallDecoder()
         self._arrivals: list[WorkerCall | Withdrawn] = []
         self._held: list[bytes] | None = None  # answers, while the link is corked
+        self._look_at = 0.0
         self._writing = threading.Lock()
 
     def start(self) -> None:
@@ -77,6 +79,14 @@ class WorkerLink:
         self._read(0.0 if self._arrivals else timeout_s)
         taken, self._arrivals = self._arrivals, []
         return taken
+
+    def withdrawn(self, number: int) -> bool:
+        """Whether a call that is being computed was cancelled. Cheap enough to be asked after every operator."""
+        if (now := time.perf_counter()) >= self._look_at:
+            self._look_at = now + _LOOK_S
+            with contextlib.suppress(EOFError):  # the next `take` finds it too
+                self._read(0.0)
+        return bool(self._arrivals) and Withdrawn(number) in self._arrivals
 
     def reply(self, number: int, message: Message | None = None) -> None:
         """Send the answer to a call, or a `LoadProgress` before it."""

@@ -7,7 +7,8 @@ A lone session over the whole model runs one step ahead: the sampled token is co
 changes only the timing.
 
 Invariants: every call gets exactly one answer, rows or an error. A bad run never fails its batch: if a batched step
-raises, each run is retried alone. A withdrawn run is dropped before the next tick.
+raises, each run is retried alone. A withdrawn run is dropped before the next tick, and one that holds only guesses may end
+in the middle of its pass.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class Answers(Protocol):
     @property
     def waiting(self) -> int: ...
     def take(self, timeout_s: float, /) -> Sequence[WorkerCall | Withdrawn]: ...
+    def withdrawn(self, number: int, /) -> bool: ...
     def reply(self, number: int, message: Message | None = None) -> None: ...
     def fail(self, number: int, error: Exception) -> None: ...
     def corked(self) -> AbstractContextManager[None]: ...
@@ -467,7 +469,9 @@ class Loop:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)
         except Exception as error:  # noqa: BLE001  # retried alone: only the bad run fails
             if len(ready) == 1:
-                self._fail(ready[0][0].tag, error)
+                piece, item = ready[0]
+                if not (item.unwanted and item.unwanted()):
+                    self._fail(piece.tag, error)
                 return 0
             traceback.print_exception(error, file=sys.stderr)
             return sum(self._step(layers, draws, [piece]) for piece, _ in ready)
@@ -502,7 +506,8 @@ class Loop:
         turn_prompt_len = run.schedule.turn_prompt_len(start)
         session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None
         facts = run.prompt_len, run.spans, session.final
-        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts)
+        unwanted = (lambda: self._answers.withdrawn(piece.tag)) if 0 < run.n <= run.guessed else None
+        return Item(session.state, start, piece.n, piece.emit, turn_prompt_len, rows, *facts, unwanted=unwanted)
 
     def _emit(self, piece: Slice[int], output: Array, began: float, took_ms: float, batch: int) -> None:
         running = self._runs[piece.tag]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -34,6 +34,7 @@ class Item:
     expected: int = 0
     spans: Spans = ()  # of the prompt's pictures
     final: int = MAX_POSITION
+    unwanted: Callable[[], bool] | None = None  # for guesses: once it says so, the stage may give up by raising
 
     @property
     def whole_prompt_len(self) -> int:
