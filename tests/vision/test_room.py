@@ -3,6 +3,7 @@
 import base64
 import json
 
+import gguf
 import httpx
 import pytest
 
@@ -24,6 +25,11 @@ TEXT = "What is this? " * 10  # so that the picture lies across the edge of a fi
 def files(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("gguf")
     model = tiny_gguf(folder / "tiny.gguf", request.param, layers=8, kind="F32", tied=False, seed=4, template=CHATML)
+    writable = gguf.GGUFReader(model, "r+")
+    next(each for each in writable.tensors if each.name == "token_embd.weight").data[:] /= (
+        30  # or it outweighs the context
+    )
+    writable.data.flush()
     return model, tiny_projector(folder / "mmproj-tiny-f16.gguf", KINDS[request.param])
 
 

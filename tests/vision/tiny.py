@@ -59,8 +59,9 @@ def tiny_projector(path, kind="gemma3", *, width=HIDDEN, seed=1, more=None):
 
 
 def noise(seed=1, size=(96, 64)):
-    """Coarse, so that it is still noise when it is scaled."""
-    small = np.random.default_rng(seed).integers(0, 256, (size[1] // 8, size[0] // 8, 3), np.uint8)
+    """Coarse and with a tint of its own, so that neither scaling nor attention averages it away."""
+    small = np.random.default_rng(seed).integers(0, 128, (size[1] // 8, size[0] // 8, 3), np.uint8)
+    small[..., seed % 3] += 128
     return Image.fromarray(small).resize(size, Image.Resampling.NEAREST)
 
 
