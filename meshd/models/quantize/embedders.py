@@ -60,6 +60,10 @@ class _Plan:
     def count(self, key: str, default: int | None = None) -> int:
         return count_in(self.config, key, default)
 
+    def rename(self, **own: str) -> None:
+        """Read the family's ``own`` keys under the usual names."""
+        self.config = self.config | {usual: self.config[key] for usual, key in own.items() if key in self.config}
+
     def assume(self, **allowed: tuple[object, ...]) -> None:
         """Refuse settings that llama.cpp would ignore."""
         for key, values in allowed.items():
@@ -193,9 +197,8 @@ def _mpnet(plan: _Plan) -> None:
 
 
 def _distilbert(plan: _Plan) -> None:
-    names = {"hidden_size": "dim", "intermediate_size": "hidden_dim", "hidden_act": "activation"}
-    names |= {"num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
-    plan.config = plan.config | {usual: plan.config.get(own) for usual, own in names.items()}
+    plan.rename(hidden_size="dim", intermediate_size="hidden_dim", hidden_act="activation")
+    plan.rename(num_hidden_layers="n_layers", num_attention_heads="n_heads")
     _like_bert(plan, "transformer.layer", _DISTILBERT_LAYER)
     plan.classify("pre_classifier", "relu", "classifier")
 
@@ -203,12 +206,14 @@ def _distilbert(plan: _Plan) -> None:
 def _nomic_bert(plan: _Plan) -> None:
     off = ("causal", "prenorm", "rotary_emb_interleaved", "use_rms_norm", "moe_every_n_layers", "rotary_emb_scale_base")
     plan.assume(activation_function=("swiglu",), rotary_emb_fraction=(1,), **dict.fromkeys(off, (False,)))
-    width, feed, context = plan.count("n_embd"), plan.count("n_inner"), plan.count("max_trained_positions", 2048)
-    plan.begin(
-        "nomic-bert", layers=plan.count("n_layer"), width=width, heads=plan.count("n_head"), feed=feed, context=context
-    )
-    plan.set({"attention.layer_norm_epsilon": number_in(plan.config, "layer_norm_epsilon", 1e-12)})
-    plan.set({"rope.freq_base": number_in(plan.config, "rotary_emb_base", 1e4)})
+    plan.rename(hidden_size="n_embd", intermediate_size="n_inner", max_position_embeddings="max_trained_positions")
+    plan.rename(num_hidden_layers="n_layer", num_attention_heads="n_head", layer_norm_eps="layer_norm_epsilon")
+    plan.config = {"max_position_embeddings": 2048} | plan.config
+    width, feed = _begin_as_usual(plan, "nomic-bert")
+    rope = plan.config.get("rope_parameters")
+    theta = number_in(rope if isinstance(rope, dict) else {}, "rope_theta", 1e3)
+    plan.set({"attention.layer_norm_epsilon": number_in(plan.config, "layer_norm_eps", 1e-12)})
+    plan.set({"rope.freq_base": number_in(plan.config, "rotary_emb_base", theta)})
     _embeddings(plan, "emb_ln")
     plan.blocks("encoder.layers", {"attn_output_norm": ("norm1", width), "layer_output_norm": ("norm2", width)})
     matrices = {
