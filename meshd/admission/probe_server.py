@@ -18,6 +18,7 @@ from meshd.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, Spot
 from meshd.admission.qspec import COMPARED, STEPS, ProbeStep, probe_steps, sitting_s
 from meshd.errors import Busy, Conflict, MeshdError, NeedRows, NotReady
 from meshd.inference.engine import Engine, Run, Sampling
+from meshd.inference.pooling import Pooling, PoolInputs, probe_inputs
 from meshd.inference.supervisor import compute
 from meshd.links.interface import Message, Stream
 from meshd.vocabulary import NodeId, SessionId
@@ -29,9 +30,12 @@ from meshd.vocabulary import NodeId, SessionId
 # 3. If the layers end the model, the last four positions run again with greedy sampling. Layers whose state cannot be
 #    rewound (convolutions, linear attention) also get the earlier positions again.
 #
+# An embedder has no sessions and draws nothing. It answers with the pooled rows of each prompt's four longest beginnings.
+#
 # Errors: the engine's own; Conflict if the request names a different engine.
 
 _numbers: Final = count()
+_PROBES: Final = "probes"  # as a tenant, so that they wait for nobody's batches
 
 Outcome = tuple[bytes, tuple[int, ...]]
 
@@ -39,6 +43,10 @@ Outcome = tuple[bytes, tuple[int, ...]]
 async def sit(engine: Engine, request: ProbeRequest) -> ProbeAnswer:
     """Run a probe on this node's own engine."""
     check(engine, request)
+    if engine.info.pools and isinstance(engine, Pooling):
+        asks = [PoolInputs(probe_inputs(ids, COMPARED), _PROBES, probing=True) for ids in request.prompts()[1:]]
+        pooled = tuple([await engine.pool(ask) for ask in asks])
+        return ProbeAnswer(request.digest, request.generation, request.layers, pooled, ((0,) * COMPARED,) * len(asks))
     paper = _Paper(engine, request)
     warm, *prompts = request.prompts()
     used, left = paper.session(), paper.session()

@@ -328,6 +328,7 @@ class EngineInfo:
     layout: str = ""  # names the format of its copies; "": it makes none
     snapshot_bytes: int = 0  # the state of its recurrent layers, which a copy needs beside its positions
     pairs: bool = False  # it implements `Pairing`
+    pools: bool = False  # it holds an embedder, and implements `pooling.Pooling`
     version: str = ""  # of the library that computes
     build: str = ""  # what that library uses of this device
     threads: int = 1  # the most that it computes with

@@ -10,13 +10,26 @@ from typing import TYPE_CHECKING
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker import messages
 from meshd.inference.worker.process import serve
+from meshd.models.gguf.embedder import embedder_in
 
 if TYPE_CHECKING:
+    from meshd.inference.llama_engine.embedder import LlamaEmbedder
     from meshd.inference.llama_engine.stage import LlamaStage
 
 
-def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
-    """Load a llama.cpp stage."""
+def load(
+    config: messages.WorkerConfig, progress: Callable[[float], None]
+) -> tuple[LlamaStage | LlamaEmbedder, messages.Loaded]:
+    """Load an embedder, or a stage of any other model."""
+    if (spec := embedder_in(Path(config.folder))) is None:
+        return _load_stage(config, progress)
+    from meshd.inference.llama_engine.embedder import LlamaEmbedder  # noqa: PLC0415  # brings numpy
+
+    embedder = LlamaEmbedder(Path(config.folder), spec, threads=config.threads, gpu=config.gpu, progress=progress)
+    return embedder, embedder.loaded()
+
+
+def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
     from meshd.inference.llama_engine.weights import loading_warnings  # noqa: PLC0415  # the same

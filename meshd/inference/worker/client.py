@@ -45,6 +45,7 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.engines import engine_of
+from meshd.inference.pooling import PoolInputs
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
 from meshd.inference.worker.rpc import Caller, WorkerRpc
@@ -191,6 +192,9 @@ class WorkerClient(ABC):
     async def lm_head(self, rows: bytes, n: int) -> bytes:
         return await self._rows(messages.LmHead(n, rows))
 
+    async def pool(self, ask: PoolInputs) -> bytes:
+        return await self._rows(ask)
+
     async def _rows(self, request: Packed) -> bytes:
         return messages.Rows.read_untrusted(await self._call(request.message())).rows
 
@@ -297,6 +301,7 @@ class WorkerEngine(WorkerClient):
             snapshot_bytes=loaded.snapshot_bytes,
             layout=loaded.layout,
             pairs=loaded.pairs,
+            pools=loaded.pools,
             version=loaded.version,
             build=loaded.build,
             threads=config.threads,

@@ -61,6 +61,7 @@ class Loaded(Packed, frozen=True):
     layout: str = ""  # `CopyingStage.layout`, for a stage that is one
     snapshot_bytes: int = 0  # of its recurrent layers
     pairs: bool = False  # it is a `PairingStage`
+    pools: bool = False  # it is an `Embedder`
     version: str = ""  # of the library that computes
     build: str = ""  # what the library uses of this device
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process

@@ -32,6 +32,7 @@ from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors
+from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter, golden_prompts
 from meshd.vocabulary import LayerRange, ModelSpec
@@ -62,7 +63,11 @@ def record(
         with disk_errors(out.parent), FileLock(notes).held(_LOCK_WAIT_S):
             recording, quantised = Recording(QspecWriter(path, spec, prompts), notes, len(prompts)), spec.dtype in GGUF
             total = spec.num_layers * (2 if quantised else 1)
-            if manifest.survey is not None and not manifest.survey.stride:
+            if (embedder := embedder_in(folder)) is not None:
+                from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # of an extra
+
+                record_pooled(recording.writer, prompts, folder, embedder)
+            elif manifest.survey is not None and not manifest.survey.stride:
                 _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
             else:
                 _fill(recording, prompts, folder, spec, lambda done: progress(done, total))

@@ -1,0 +1,259 @@
+"""An embedder on llama.cpp: implements `worker.pooling_loop.Embedder`.
+
+The library computes the layers and pools their rows. The head is a few small products, which numpy computes: the library has no
+dense layers for BERT, and no way to ask for the row before its own head, which a probe compares.
+
+Every input is a pass of its own. On a processor that is as fast as a batch, and its result then depends on nothing but its ids.
+Single-threaded. Errors: ModelRefused, BadTensor, ContextLengthExceeded, EngineFailed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import math
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from meshd import device
+from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
+from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.library import VERSION, Model, describe, widen
+from meshd.inference.llama_engine.relative_bias import RelativeBias
+from meshd.inference.llama_engine.slices import Part, slice_of
+from meshd.inference.llama_engine.weights import loading_warnings
+from meshd.inference.pooling import TokenInput, probe_inputs
+from meshd.inference.worker import messages
+from meshd.kv_budget import tokens_held
+from meshd.models.gguf.embedder import ENCODERS, POOLING_TYPES, EmbedderSpec, HeadStep
+from meshd.models.manifest import read_manifest
+from meshd.models.qspec import QspecWriter
+
+_USUAL_TOKENS: Final = 512  # a longer input gets a larger context, for a while
+_TIMED_TOKENS: Final = 64
+_FLOAT_NOISE, _QUANTISED_NOISE = 0.012, 0.06  # how far two honest devices may differ; a probe allows 2.5 times that
+_RELATIVE_BIAS: Final = "attn_rel_b.weight"
+_OUTSIDE: Final = ("cls.", "dense_", _RELATIVE_BIAS)  # tensors that the library does not get
+_FLOATS: Final = ctypes.POINTER(ctypes.c_float)
+_erf: Final = np.vectorize(math.erf, otypes=[np.float32])
+
+_ACTIVATIONS: Final[Mapping[HeadStep, Callable[[Array], Array]]] = {
+    "linear": lambda x: x,
+    "tanh": np.tanh,
+    "relu": lambda x: np.maximum(x, 0),
+    "gelu": lambda x: x * (1 + _erf(x / math.sqrt(2))) / 2,
+    "silu": lambda x: x * (1 + np.tanh(x / 2)) / 2,
+    "softmax": lambda x: np.exp(x - np.logaddexp.reduce(x)),
+}
+
+
+class LlamaEmbedder:
+    """The embedder stored in ``folder``, which ``spec`` describes. ``gpu`` is a `device.Gpu`'s name."""
+
+    def __init__(
+        self,
+        folder: Path,
+        spec: EmbedderSpec,
+        *,
+        threads: int,
+        gpu: str = "",
+        progress: Callable[[float], None] = lambda _part: None,
+    ) -> None:
+        self._spec, self._stored, self._threads = spec, read_manifest(folder).spec, threads
+        self._longest = spec.context
+        whole = slice_of(folder, self._stored.whole)
+        parts = {part.name: part for part in whole.parts}
+        name = whole.metadata["general.architecture"][1]
+        own = {key.removeprefix(f"{name}."): value for key, (_, value) in whole.metadata.items()}
+        self._outside = {key: _values(part) for key, part in parts.items() if key.startswith(_OUTSIDE)}
+        self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5)
+        types = parts.get("token_types.weight")
+        metadata = {**whole.metadata, "tokenizer.ggml.token_type_count": ("UINT32", _rows_of(types))}
+        if "dense_2.weight" in parts:  # the width after it
+            metadata.pop(f"{name}.embedding_length_out", None)
+        inside = [part for part in whole.parts if part.name not in self._outside]
+        self._model = Model(
+            replace(whole, metadata=metadata, parts=inside), repacked=True, gpu=gpu, threads=threads, progress=progress
+        )
+        self._width = int(lib.llama_model_n_embd_out(self._model.handle))
+        self._pairs = _TypedTable(parts["token_embd.weight"], _values(types)) if spec.typed and types else None
+        self._bias = None
+        if (table := self._outside.get(_RELATIVE_BIAS)) is not None:
+            self._bias = RelativeBias(table, self._model.width // table.shape[1], self._stored.num_layers)
+        self._in_pieces = name not in ENCODERS and own.get("attention.causal", True) and spec.pooling == "last"
+        self._context: _PoolingContext | None = None
+
+    def loaded(self) -> messages.Loaded:
+        """Try one input, and report what is loaded."""
+        stored, gpu_model = self._stored, self._model.gpu_model
+        tokens = min(_TIMED_TOKENS, self._spec.context)
+        for _ in range(2):  # the first pass makes the context
+            began = time.perf_counter()
+            self.pool(TokenInput(bytes(4 * tokens)), probing=False)
+        layer_ms = (time.perf_counter() - began) * 1e3 / stored.num_layers / tokens
+        return messages.Loaded(
+            dtype=stored.dtype,
+            arith=hashlib.sha256(f"{describe()} {gpu_model} pooled".encode()).hexdigest()[:12],
+            deterministic=not gpu_model,
+            hidden_size=stored.hidden_size,
+            vocab_size=stored.vocab_size,
+            layer_ms_1=layer_ms,
+            layer_ms_64=layer_ms * 64,
+            private_bytes=0,
+            warnings=tuple(loading_warnings()),
+            version=VERSION,
+            build=gpu_model or " ".join(re.findall(r"(\w+) = 1", describe())),
+            pools=True,
+        )
+
+    def hold(self, kv_bytes: int) -> int:
+        """An encoder keeps no keys and values, but its pass takes about as much memory."""
+        held = tokens_held(self._stored, self._stored.whole, kv_bytes)
+        self._longest = min(self._spec.context, max(held, _USUAL_TOKENS))
+        return self._longest
+
+    def use_threads(self, threads: int) -> None:
+        self._threads = threads
+
+    def rest(self) -> None:
+        if self._context is not None and self._context.tokens > _USUAL_TOKENS:
+            self._close_context()
+
+    def close(self) -> None:
+        """Free the memory. The embedder is unusable afterwards."""
+        self._close_context()
+        self._model.close()
+
+    def pool(self, given: TokenInput, *, probing: bool) -> bytes:
+        ids = np.frombuffer(given.ids, "<i4")
+        if not 0 <= ids.min() <= ids.max() < self._stored.vocab_size:
+            raise BadTensor(f"a token id outside 0..{self._stored.vocab_size - 1}")
+        if len(ids) > self._longest:
+            raise ContextLengthExceeded(f"an input has {len(ids)} tokens, and this replica holds {self._longest}")
+        rows = self._pairs.rows(ids, given.second) if self._pairs and given.second else None
+        row = self._context_for(len(ids)).run(ids.tolist(), rows, self._threads, self._width)
+        hidden = self._stored.hidden_size
+        row = np.pad(row, (0, hidden))[:hidden] if probing else self._head(row)
+        if not np.isfinite(row).all():
+            raise EngineFailed(f"the model's result for an input of {len(ids)} tokens is not finite")
+        return bytes(row.astype("<f4").tobytes())
+
+    def _head(self, row: Array) -> Array:
+        for name, step in self._spec.head:
+            weight, bias = self._outside[f"{name}.weight"], self._outside.get(f"{name}.bias", 0.0)
+            if step == "norm":
+                row = (row - row.mean()) / np.sqrt(row.var() + self._epsilon) * weight + bias
+            else:  # einsum starts no threads beside the library's
+                row = _ACTIVATIONS[step](np.einsum("ij,j", np.atleast_2d(weight), row) + bias)
+        row = row[: self._spec.dimensions]  # of several labels, the first is the score
+        if len(row) != self._spec.dimensions:
+            raise ModelRefused(f"the model gives {len(row)} values, and its description says {self._spec.dimensions}")
+        return row / max(np.linalg.norm(row), 1e-12) if self._spec.normalize else row
+
+    def _context_for(self, tokens: int) -> _PoolingContext:
+        if self._context is None or self._context.tokens < tokens:
+            self._close_context()
+            size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
+            at_once = _USUAL_TOKENS if self._in_pieces else size
+            self._context = _PoolingContext(self._model, self._spec, size, at_once, self._bias)
+        return self._context
+
+    def _close_context(self) -> None:
+        if self._context is not None:
+            self._context.close()
+            self._context = None
+
+
+def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder: Path, spec: EmbedderSpec) -> None:
+    """Record an embedder's qspec. In place of a position's last hidden state it has the pooled row of the prompt up to there."""
+    stored, embedder = read_manifest(folder).spec, LlamaEmbedder(folder, spec, threads=device.cores())
+    for number, prompt in enumerate(prompts):
+        inputs = probe_inputs(np.array(prompt, "<i4").tobytes(), len(prompt))
+        writer.residual(number, stored.num_layers, b"".join(embedder.pool(each, probing=True) for each in inputs))
+    noise = _FLOAT_NOISE if stored.dtype in ("F32", "F16") else _QUANTISED_NOISE
+    writer.noise([noise / math.sqrt(stored.num_layers)] * stored.num_layers, [noise] * stored.num_layers)
+    embedder.close()
+
+
+class _PoolingContext:
+    """A context of the library for one sequence of up to ``tokens``, which it reads ``at_once`` at a time."""
+
+    def __init__(self, model: Model, spec: EmbedderSpec, tokens: int, at_once: int, bias: RelativeBias | None) -> None:
+        self.tokens, self._at_once, self._bias = tokens, at_once, bias
+        options = lib.llama_context_default_params()
+        options.n_ctx, options.n_batch, options.n_ubatch, options.n_seq_max = tokens, at_once, at_once, 1
+        options.embeddings, options.pooling_type = True, POOLING_TYPES[spec.pooling]
+        if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library._flash_attention`
+            options.flash_attn_type = 0
+        if bias is not None:  # keep a reference to the callback: the library holds only its address
+            options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(bias.see)
+        self._handle = lib.llama_init_from_model(model.handle, options)
+        if not self._handle:
+            raise MemoryError(f"no room for an input of {tokens} tokens")
+        self._memory = lib.llama_get_memory(self._handle)  # an encoder has none
+        self._batch = lib.llama_batch_ext_init(self._handle)
+
+    def run(self, ids: Sequence[int], rows: Array | None, threads: int, width: int) -> Array:
+        """The pooled row of ``ids``. ``rows`` stand in for their entries in the token table."""
+        lib.llama_set_n_threads(self._handle, threads, threads)
+        if self._memory:
+            lib.llama_memory_clear(self._memory, False)
+        if self._bias is not None:
+            self._bias.begin(len(ids))
+        for start in range(0, len(ids), self._at_once):
+            self._process(ids, rows, range(start, min(start + self._at_once, len(ids))))
+        pooled = lib.llama_get_embeddings_seq(self._handle, 0)
+        if not pooled:
+            raise EngineFailed("llama.cpp did not pool the rows of this model")
+        if self._bias is not None:
+            self._bias.finish()
+        return np.ctypeslib.as_array(pooled, (width,)).copy()
+
+    def _process(self, ids: Sequence[int], rows: Array | None, positions: range) -> None:
+        batch = self._batch
+        lib.llama_batch_ext_clear(batch)
+        for position in positions:
+            if rows is None:
+                entry = lib.llama_batch_ext_add_token(batch, 0, ids[position])
+            else:
+                row = lib.llama_embd(rows[position].ctypes.data_as(_FLOATS), 1, rows.shape[1])
+                entry = lib.llama_batch_ext_add_embd(batch, 0, row)
+            lib.llama_batch_ext_set_pos(batch, entry, ctypes.c_int32(position))
+            lib.llama_batch_ext_set_output_embd(batch, entry, True)
+        if code := lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch):
+            raise EngineFailed(f"llama.cpp did not compute an input of {len(ids)} tokens ({code})")
+
+    def close(self) -> None:
+        lib.llama_batch_ext_free(self._batch)
+        lib.llama_free(self._handle)
+
+
+class _TypedTable:
+    """The input rows of a pair. The library adds token type 0 to all of them, so the second text gets the difference."""
+
+    def __init__(self, table: Part, types: Array) -> None:
+        assert table.place is not None  # noqa: S101 - it is a stored tensor
+        shape = table.shape[0], table.size_bytes // table.shape[0]
+        self._table: Array = np.asarray(np.memmap(table.place[0], np.uint8, "r", table.place[1], shape))
+        self._kind, self._difference = table.kind, types[1] - types[0]
+
+    def rows(self, ids: Array, second: int) -> Array:
+        rows = widen(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1)
+        rows[second:] += self._difference
+        return rows
+
+
+def _rows_of(types: Part | None) -> int:
+    """The library wants at least one token type."""
+    return math.prod(types.shape[:-1]) if types else 1
+
+
+def _values(part: Part) -> Any:
+    return widen(b"".join(part.pieces() if part.pieces else ()), part.kind).reshape(part.shape)
