@@ -29,6 +29,7 @@ from meshd.api.connection import RequestPlan, ResponseStyle
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
+from meshd.api.embeddings import EmbeddingRoutes, require_task
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right, stranger
 from meshd.api.intake import Intake
@@ -73,9 +74,6 @@ _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides 
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
-_ABSENT = {  # paths that apps try; the nearest route would mislead them
-    **dict.fromkeys(("/api/embed", "/api/embeddings", "/v1/embeddings"), "a room computes no embeddings"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +133,9 @@ class App:
 
     def _table(self) -> list[Route]:
         read, infer, admin, none = Right.READ, Right.INFER, Right.ADMIN, Right.NONE
-        wire = tensors.BODY_BYTES
+        wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
+        embedding = partial(self._owner, dialect=OPENAI, task="embedding")
+        rerank = self._owner(embeddings.rerank, OPENAI, task="rerank")
         return [
             *(Route("GET", path, none, self._asset) for path in self._assets),
             Route("GET", "/healthz", none, self._healthz, health=True),
@@ -161,12 +161,17 @@ class App:
             Route("POST", "/v1/messages/count_tokens", infer, partial(service.count_tokens, self._dispatch)),
             Route("POST", "/api/chat", infer, self._translated(ollama.read_chat)),
             Route("POST", "/api/generate", infer, self._translated(ollama.read_generate)),
+            Route("POST", "/v1/embeddings", infer, embedding(embeddings.openai)),
+            Route("POST", "/api/embed", infer, partial(service.passed_through, embedding(embeddings.ollama))),
+            Route("POST", "/api/embeddings", infer, partial(service.passed_through, embedding(embeddings.legacy))),
+            Route("POST", "/v1/rerank", infer, rerank),
+            Route("POST", "/v2/rerank", infer, rerank),
             Route("POST", "/api/show", read, self._ollama_show),
             Route("GET", "/api/tags", read, self._ollama_tags),
             Route("GET", "/api/ps", read, self._ollama_ps),
             Route("GET", "/api/version", read, self._ollama_version),
-            Route("POST", "/tokenize", infer, self._owner(tokens.tokenize, OPENAI, generates=False)),
-            Route("POST", "/detokenize", infer, self._owner(tokens.detokenize, OPENAI, generates=False)),
+            Route("POST", "/tokenize", infer, self._owner(tokens.tokenize, OPENAI, task=None)),
+            Route("POST", "/detokenize", infer, self._owner(tokens.detokenize, OPENAI, task=None)),
             Route("POST", "/embed", infer, self._embed, body_bytes=wire),
             Route("POST", "/forward", infer, self._forward, body_bytes=wire),
             Route("POST", "/lm-head", infer, self._lm_head, body_bytes=wire),
@@ -226,7 +231,7 @@ class App:
             meant = nearest_path(head.path, self._routes)
             host = _plain(head.headers.get("host", "127.0.0.1:8090"))
             hint = f"use http://{host}{meant}" if meant else "GET / lists what there is"
-            raise NotFound(f"no such path: {head.path[:200]}; {_ABSENT.get(head.path, hint)}")
+            raise NotFound(f"no such path: {head.path[:200]}; {hint}")
         route = methods.get("GET" if head.method == "HEAD" else head.method)
         if route is None or (route.live and head.method == "HEAD"):
             allow = ", ".join(sorted(methods) + (["HEAD"] if "GET" in methods and not methods["GET"].live else []))
@@ -251,17 +256,20 @@ class App:
         dialect: Dialect,
         deadline_s: Callable[[Fields], float | None] = lambda _fields: None,
         *,
-        generates: bool = True,
+        task: str | None = "",
     ) -> Handler:
         """Return a handler that parses the body, runs or forwards the request, and counts it meanwhile.
 
         A request with a deadline waits for a starting node, and any generation for an idle model to load. A stream
-        sends keep-alives during the wait.
+        sends keep-alives during the wait. ``task``: the `Offer.task` that the model must have; None if any will do, unloaded.
         """
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = read_json(request.body)
             model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
+            if not model and task is not None and (model := await self._default_for(task)):
+                fields = fields.replaced({"model": model})
+                request = replace(request, body=fields.encoded())
             named: list[tuple[str, str]] = []  # headers that are known once the parameters are read
             if fields.given("keep_alive") and request.right < Right.ADMIN:
                 fields = fields.replaced({"keep_alive": None})
@@ -275,9 +283,10 @@ class App:
                     asked, meant = request.later(trio.current_time() - began), self._meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
                     if (local := self._local(meant)) and (own := owner(local, request.tenant)):
-                        read, ignored = read_parameters(fields, dialect, own.text.template)
+                        require_task(own, task)
+                        read, ignored = (fields, []) if task else read_parameters(fields, dialect, own.text.template)
                         named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])
-                        async with local.using(keep_s, left_s) if generates else nullcontext():
+                        async with nullcontext() if task is None else local.using(keep_s, left_s):
                             return await run(read, own, local, request.later(trio.current_time() - began), way_out)
                     try:
                         return await self._pass_on(asked, way_out, meant, left_s)
@@ -292,7 +301,7 @@ class App:
                     await trio.sleep(LOOK_S)
 
             with self._owned.share(request.tenant, 1):
-                if not (generates and fields.flag("stream")):
+                if not (task == "" and fields.flag("stream")):
                     return with_headers(await answer(writer), tuple(named))
                 every_s = sse.every_s(request.headers)
                 return await sse.beating(
@@ -303,6 +312,12 @@ class App:
                 )
 
         return handler
+
+    async def _default_for(self, task: str) -> str:
+        """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
+        if not task and self._first.embedder() is None:
+            return ""
+        return next((card.hive.model for card in await self._cards() if card.hive.task == task), "")
 
     async def _wake(self, model: str, deadline_s: float | None) -> str:
         return await self._on_demand.wake(model, deadline_s) if self._on_demand else model
@@ -391,7 +406,7 @@ class App:
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = read_json(request.body)
-            model = fields.text("model") or next(iter(self._names()), "")
+            model = fields.text("model") or await self._default_for("") or next(iter(self._names()), "")
             keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):

@@ -24,6 +24,7 @@ from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, Unsup
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
 from meshd.inference.text.tool_formats import HERMES, ChatMessage, described_turns, native_turns
+from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
@@ -42,6 +43,7 @@ class EntryModel:
     text: Text
     spec: ModelSpec
     pictures: RequestPictures = field(default_factory=RequestPictures)
+    embedder: EmbedderSpec | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +60,9 @@ def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
         return None
-    return EntryModel(text, spec, RequestPictures(node.vision if sees(node) else None, tenant_key(tenant)))
+    return EntryModel(
+        text, spec, RequestPictures(node.vision if sees(node) else None, tenant_key(tenant)), node.embedder()
+    )
 
 
 def sees(node: ApiModel) -> bool:

@@ -17,7 +17,9 @@ from meshd.directory import Directory
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
+from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
+from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import Health, ModelSpec, NodeId
 
@@ -67,11 +69,20 @@ class Forwarder(Protocol):
     ) -> Response | None: ...
 
 
+class Embeddings(Protocol):
+    """Computes an embedder's inputs on the room's replicas."""
+
+    async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
+        """Each input's result as float32. Raises StageUnavailable, DeadlineExceeded, EngineFailed."""
+        ...
+
+
 class ApiModel(Protocol):
     """The node as the server of one model. Its directory is focused on that model."""
 
     name: str  # "" on a node without a model
     chain: Chain
+    embeddings: Embeddings
     vision: Vision | None
     sticky: bool  # the default of a request's ``kv``
     rng: random.Random  # draws the seeds of requests without one
@@ -85,6 +96,10 @@ class ApiModel(Protocol):
         ...
 
     def spec(self) -> ModelSpec | None: ...
+
+    def embedder(self) -> EmbedderSpec | None:
+        """None for a model that generates."""
+        ...
 
     def engine(self) -> Engine | None: ...
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import typer
 
-from meshd.cli import models
+from meshd.cli import embedders, models
 from meshd.cli.common import bars
 from meshd.cli.loaded import hive_of, listed_in, order
 from meshd.cli.loading import (
@@ -122,7 +122,10 @@ def _until_it_answers(room: Client, name: str, look: Look) -> Document:
 def _wake(room: Client, name: str) -> None:
     """Only a request loads an idle model. If this one fails, the user's question reports the same error."""
     with suppress(MeshdError):
-        room.ask("Hi", model=name, max_tokens=1)
+        if name in embedders.tasks_in(room):
+            room.post("/api/generate", {"model": name})
+        else:
+            room.ask("Hi", model=name, max_tokens=1)
 
 
 def _wait(look: Look, waking: Callable[[], bool] = lambda: False) -> tuple[Document, bool]:

@@ -20,7 +20,8 @@ The same under asyncio or trio:
 
 from meshd.client.aio import AsyncClient
 from meshd.client.answer import Piece
+from meshd.client.embeddings import Ranked
 from meshd.client.entries import DEFAULT_URL, NoEntry, RequestFailed
 from meshd.client.sync import Client
 
-__all__ = ["DEFAULT_URL", "AsyncClient", "Client", "NoEntry", "Piece", "RequestFailed"]
+__all__ = ["DEFAULT_URL", "AsyncClient", "Client", "NoEntry", "Piece", "Ranked", "RequestFailed"]

@@ -16,6 +16,7 @@ import anyio
 import httpx
 
 from meshd.client.answer import SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
+from meshd.client.embeddings import Ranked, embedding_requests, ranking_in, vectors_in
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
@@ -75,6 +76,17 @@ class AsyncClient:
             except httpx.RequestError as error:
                 call.lost(why(error))
         return call.result()
+
+    # --- embeddings ---------------------------------------------------------------------------------------------------
+
+    async def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
+        """A vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        answers = [await self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
+        return [vector for answer in answers for vector in vectors_in(answer)]
+
+    async def rerank(self, query: str, documents: Sequence[str], **body: Any) -> list[Ranked]:
+        """The documents' positions and scores, the best first (model, top_n …)."""
+        return ranking_in(await self.post("/v1/rerank", {**body, "query": query, "documents": list(documents)}))
 
     # --- answers ------------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import Any
 import httpx
 
 from meshd.client.answer import SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
+from meshd.client.embeddings import Ranked, embedding_requests, ranking_in, vectors_in
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
@@ -74,6 +75,17 @@ class Client:
             except httpx.RequestError as error:
                 call.lost(why(error))
         return call.result()
+
+    # --- embeddings ---------------------------------------------------------------------------------------------------
+
+    def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
+        """A vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        answers = [self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
+        return [vector for answer in answers for vector in vectors_in(answer)]
+
+    def rerank(self, query: str, documents: Sequence[str], **body: Any) -> list[Ranked]:
+        """The documents' positions and scores, the best first (model, top_n …)."""
+        return ranking_in(self.post("/v1/rerank", {**body, "query": query, "documents": list(documents)}))
 
     # --- answers ------------------------------------------------------------------------------------------------------
 

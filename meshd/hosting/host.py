@@ -22,6 +22,7 @@ from meshd.copies.service import CopyService
 from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
 from meshd.election.demand import ModelUsage
+from meshd.embeddings.service import EmbeddingService
 from meshd.errors import NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
@@ -88,6 +89,7 @@ class ModelHost:
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
         self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying, disk=disk)
+        self.embeddings = EmbeddingService(*common, served=served)
         self.pairing = PairingService(*common, served=served, config=config)
         self.vision = VisionService(
             *common, served=served, threads=config.threads or 0, keep_s=copying.keep_s, log_line=log_worker_line
@@ -110,6 +112,7 @@ class ModelHost:
             "chain": self.chain.handle,
             "copy": self.copies.serve,
             "election": self.serving.serve,
+            "embed": self.embeddings.serve,
             "models": ShareServer(store, served).serve,
             "pair": self.pairing.serve,
             "probe": self.admission.serve,
@@ -164,7 +167,7 @@ class ModelHost:
         self.gaps.stop()
         self.served.changed.emit()
         with trio.move_on_after(DRAIN_S):
-            while self.chain.in_flight or self.chain.running:
+            while self.chain.in_flight or self.chain.running or self.embeddings.in_flight:
                 await trio.sleep(0.05)
         for scope in (*self._requests, self._scope):
             scope.cancel()
@@ -184,7 +187,8 @@ class ModelHost:
 
     def _busy(self) -> bool:
         """Whether answers run through its layers, or requests that were let in here still count on them."""
-        return self.chain.running > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
+        computing = self.chain.running + self.embeddings.running
+        return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
     def _scope_for(self, peer: NodeId) -> str:
         member, digest = self._room.directory.get(peer), self.digest

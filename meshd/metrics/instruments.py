@@ -13,6 +13,7 @@ import trio
 from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector, disable_created_metrics
 
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Tokens
+from meshd.embeddings.service import EmbeddingRecord
 from meshd.errors import MeshdError
 from meshd.inference.engine import Ran, Run
 
@@ -45,6 +46,9 @@ class Instruments:
         self.model_requests = Counter("meshd_model_requests", "Requests owned here, by model.", ["model"], registry=r)
         self.prompt_tokens = Counter("meshd_prompt_tokens", "Prompt tokens of requests owned here.", registry=r)
         self.answer_tokens = Counter("meshd_answer_tokens", "Tokens answered to requests owned here.", registry=r)
+        self.embedded_inputs = Counter(
+            "meshd_embedded_inputs", "Texts embedded or ranked for requests owned here.", ["model"], registry=r
+        )
         self.first_token_s = Histogram(
             "meshd_time_to_first_token_seconds",
             "From a request's arrival to its first token.",
@@ -129,6 +133,14 @@ class Instruments:
         self.hop_compute_s.observe(ran.compute_ms * _MS)
         self.hop_queue_s.observe(ran.queue_ms * _MS)
         self.batch_sessions.observe(ran.batch)
+
+    def embedding(self, model: str, done: EmbeddingRecord) -> None:
+        """A subscriber of the embedding service's requests."""
+        self.requests.labels(done.outcome).inc()
+        self.model_requests.labels(model).inc()
+        self.prompt_tokens.inc(done.tokens)
+        self.embedded_inputs.labels(model).inc(done.inputs)
+        self.request_s.observe(done.took_s)
 
     def request(self, request: GenerationRequest, events: Observed) -> None:
         """A subscriber of the chain's requests."""

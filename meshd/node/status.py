@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry
 from meshd import __version__
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
-from meshd.api.node import Forwarder, NodeFacts
+from meshd.api.node import Embeddings, Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.config import Config
 from meshd.copies.disk_cache import DiskCache
@@ -31,6 +31,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.supervisor import StageState
 from meshd.inference.text.text import Text
+from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.node.clones import CloneWatch
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
@@ -45,6 +46,7 @@ class ModelView:
         self._node, self._host = node, host
         self.name, self.sticky, self.rng = host.name, host.config.kv == "sticky", node.rng
         self.chain: Chain = host.chain
+        self.embeddings: Embeddings = host.embeddings
         self.vision: Vision | None = host.vision
 
     def directory(self) -> Directory:
@@ -58,6 +60,9 @@ class ModelView:
 
     def spec(self) -> ModelSpec | None:
         return self._host.served.spec
+
+    def embedder(self) -> EmbedderSpec | None:
+        return self._host.served.embedder
 
     def engine(self) -> Engine | None:
         return self._host.served.engine
@@ -147,7 +152,7 @@ class ThisNode:
         engine, local, network, hosts = host.served.engine, host.served.local, self._network, list(self._hosts)
         counters = Counter(network.gossip.counters)
         for each in hosts:
-            for service in (each.chain, each.admission, each.copies, each.pairing):
+            for service in (each.chain, each.admission, each.copies, each.embeddings, each.pairing):
                 counters.update(service.counters)
         return NodeFacts(
             state=state,
@@ -156,8 +161,8 @@ class ThisNode:
             version=__version__,
             uptime_s=network.age_s,
             kv_sessions=sum(each.health().sessions for each in self._engines()),
-            owned=sum(each.chain.in_flight for each in hosts),
-            relayed=sum(each.chain.running for each in hosts),
+            owned=sum(each.chain.in_flight + each.embeddings.in_flight for each in hosts),
+            relayed=sum(each.chain.running + each.embeddings.running for each in hosts),
             channels=network.channel_states,
             mesh=str(network.reached_at()[1]),
             mesh_ids=tuple(key.mesh_id() for key in network.ring.keys) if network.ring else (),

@@ -27,6 +27,8 @@ class FakeNode:
     facts: Callable[[], NodeFacts]
     text: Callable[[], Text | None] = lambda: None
     spec: Callable[[], ModelSpec | None] = lambda: None
+    embedder: Callable[[], Any] = lambda: None
+    embeddings: Any = None
     engine: Callable[[], Engine | None] = lambda: None
     routing: Callable[[str | None], Mapping[str, Any]] = lambda _model: {"config": {}, "models": {}}
     events: EventLog

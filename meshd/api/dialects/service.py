@@ -47,6 +47,12 @@ def error_format(path: str) -> ErrorFormat:
     return next((errors for prefix, errors in _ERRORS.items() if path.startswith(prefix)), OPENAI_ERRORS)
 
 
+async def passed_through(core: Handler, request: Request, writer: Writer) -> Response | None:
+    """Serve a route that needs no translation, except for the error of another entry, which comes in OpenAI's shape."""
+    response = await core(request, writer)
+    return response if response is None or response.status == 200 else _refusal(response, request.path, {})
+
+
 async def answer(core: Handler, translation: Translation, request: Request, writer: Writer) -> Response | None:
     """Answer in the client's dialect. ``core`` serves or forwards a request by its path."""
     body, encoder, began = translation.body, translation.encoder, trio.current_time()

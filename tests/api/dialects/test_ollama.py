@@ -95,6 +95,6 @@ def test_a_function_with_a_union_can_be_enforced(lines):
         assert lines(api.chat, messages=HI, tools=[find], format="json")[-1].done
 
 
-def test_embed_says_what_is_missing():
-    with connected(saying("")) as api, pytest.raises(ollama.ResponseError, match="no embeddings"):
+def test_embed_says_that_a_chat_model_has_no_embeddings():
+    with connected(saying("")) as api, pytest.raises(ollama.ResponseError, match="does not support embeddings"):
         api.embed("tiny")

@@ -1,0 +1,120 @@
+"""Embeddings: agreement with sentence-transformers, speed against llama-server, a second node, and a kill.
+
+The first part needs the package ``sentence-transformers``. The second needs ``LLAMA_BIN``, and in ``EMBEDDING_GGUF`` a file that
+both servers load. ``EMBEDDING_TEXTS`` is the size of its batch.
+"""
+
+import importlib.util
+import os
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+import httpx
+import numpy as np
+
+from benchmarks import Recorder, _llama_server
+from benchmarks._texts import texts
+from meshd.cli.local_room import LocalRoom
+from meshd.cli.models import fetch
+from meshd.models.store import ModelStore
+from tests.rooms import until
+
+MODELS = (
+    "sentence-transformers/all-MiniLM-L6-v2",
+    "intfloat/e5-small-v2",
+    "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2",
+    "sentence-transformers/all-mpnet-base-v2",
+)
+RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
+QUERY = "Where is the river?"
+COUNT = int(os.environ.get("EMBEDDING_TEXTS", "2000"))
+
+
+def run():
+    recorder = Recorder("embeddings")
+    with tempfile.TemporaryDirectory() as folder:
+        store = ModelStore(Path(folder))
+        if importlib.util.find_spec("sentence_transformers"):
+            _agreement(recorder, store)
+        if _llama_server.FOLDER and (file := os.environ.get("EMBEDDING_GGUF")):
+            _speed(recorder, store, file)
+
+
+def _agreement(recorder, store):
+    from sentence_transformers import CrossEncoder, SentenceTransformer  # noqa: PLC0415  # may be absent
+
+    given = texts(200)
+    for name in (*MODELS, RERANKER):
+        with LocalRoom(fetch(name, store).name, store=store.root) as room:
+            room.add("n1")
+            room.wait()
+            with room.client() as client:
+                ours = client.rerank(QUERY, given) if name == RERANKER else np.array(client.embed(given))
+        if name == RERANKER:
+            theirs = CrossEncoder(name).predict([(QUERY, text) for text in given])
+            in_our_order = theirs[[position for position, _ in ours]]
+            off = float(np.abs(in_our_order - [score for _, score in ours]).max())
+            moved = int((in_our_order != np.sort(theirs)[::-1]).sum())
+            recorder.row(model=name, largest_difference=off, other_places=moved, of=len(given))
+        else:
+            recorder.row(
+                model=name, least_cosine=f"{_cosines(ours, SentenceTransformer(name).encode(given)).min():.6f}"
+            )
+
+
+def _cosines(ours, theirs):
+    return (ours * theirs).sum(1) / np.linalg.norm(ours, axis=1) / np.linalg.norm(theirs, axis=1)
+
+
+def _timed(url, given):
+    httpx.post(f"{url}/v1/embeddings", json={"input": given[:32]}, timeout=600, trust_env=False).raise_for_status()
+    began = time.perf_counter()
+    answer = httpx.post(f"{url}/v1/embeddings", json={"input": given}, timeout=600, trust_env=False)
+    took_s = time.perf_counter() - began
+    return len(given) / took_s, np.array([entry["embedding"] for entry in answer.raise_for_status().json()["data"]])
+
+
+def _speed(recorder, store, file):
+    given, name, cores = texts(COUNT, long=False), fetch(file, store).name, os.cpu_count()
+    for threads in (cores, 1):
+        flags = "--embedding", "--threads", str(threads), "--threads-batch", str(threads)
+        with _llama_server.llama_server(file, *flags) as url:
+            reference, theirs = _timed(url, given)
+        with LocalRoom(name, store=store.root, common=["--threads", str(threads)]) as room:
+            entry = room.add("n1")
+            room.wait()
+            alone, ours = _timed(entry.url, given)
+            cosine = f"{_cosines(ours, theirs).min():.6f}"
+            recorder.row(
+                threads=threads, texts_per_s=alone, llama_server=reference, ratio=alone / reference, cosine=cosine
+            )
+            if threads == 1:
+                _two_nodes(recorder, room, given, alone, ours)
+
+
+def _two_nodes(recorder, room, given, alone, undisturbed):
+    url = room.nodes["n1"].url
+    room.add("n2")
+    room.wait(replicas=2)
+    together, _ = _timed(url, given)
+    recorder.row(nodes=2, texts_per_s=together, ratio=together / alone)
+
+    def kill():
+        with room.client("n1") as client:
+            until(lambda: client.get("/status")["owned"], "the batch runs")
+        time.sleep(len(given) / together / 2)
+        room.kill("n2")
+
+    killer = threading.Thread(target=kill)
+    killer.start()
+    struck, vectors = _timed(url, given)
+    killer.join()
+    with room.client("n1") as client:
+        retried = client.get("/status")["counters"]["batches_retried"]
+    recorder.row(nodes=2, killed=1, texts_per_s=struck, retried=retried, equal=bool((vectors == undisturbed).all()))
+
+
+if __name__ == "__main__":
+    run()

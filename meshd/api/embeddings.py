@@ -1,0 +1,316 @@
+"""Embeddings in OpenAI's and Ollama's shapes, and reranking in those of Jina, Cohere and Text Embeddings Inference.
+
+Each handler reads its dialect, lets the room compute, and writes its dialect. A large answer is written in parts, between which
+the tokens of other answers flow. Errors: CallerError, ContextLengthExceeded, Busy, and those of `Embeddings.pool`.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import struct
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+import trio
+
+from meshd.api.body import EntryModel
+from meshd.api.budget import Budget
+from meshd.api.fields import Fields, checked_text, shown, token_ids
+from meshd.api.message import Request, Response, Writer, dump_json, json_response
+from meshd.api.node import ApiModel
+from meshd.errors import CallerError, ContextLengthExceeded
+from meshd.inference.pooling import VALUE_BYTES, InputText, TokenInput
+from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.vocabulary import MB
+
+MAX_INPUTS: Final = 32_768
+MAX_REQUEST_BYTES: Final = 64 * MB  # of one request's ids and results
+_ALL_BYTES: Final = 256 * MB
+_PART_BYTES: Final = 64 << 10
+_JSON: Final = (("Content-Type", "application/json"),)
+_TASKS: Final = {  # what is asked for, what a model of this task is, and how to get one
+    "": ("chat", "a chat model", "GET /v1/models lists the others"),
+    "embedding": (
+        "embeddings",
+        "an embedding model, for /v1/embeddings and /api/embed",
+        "`meshd run sentence-transformers/all-MiniLM-L6-v2` adds one that does",
+    ),
+    "rerank": (
+        "reranking",
+        "a reranker, for /v1/rerank",
+        "`meshd run cross-encoder/ms-marco-MiniLM-L6-v2` adds one that does",
+    ),
+}
+_OTHER_TOKENIZER: Final = (
+    "These may be the ids of OpenAI's tokenizer: send text instead"
+    " (in LangChain: OpenAIEmbeddings(check_embedding_ctx_length=False))"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Texts:
+    """What is to be computed: ``items`` are all texts or all lists of ids. With a ``query``, each is paired with it."""
+
+    items: Sequence[Any]
+    param: str
+    truncate: bool
+    limit: int
+    query: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Computed:
+    results: Sequence[bytes]
+    tokens: int
+    took_s: float
+
+
+def require_task(own: EntryModel, task: str | None) -> None:
+    """Raise CallerError unless the model has this `Offer.task`. None: any."""
+    its = own.embedder.task if own.embedder else ""
+    if task is not None and task != its:
+        raise CallerError(
+            f'"{own.spec.name}" does not support {_TASKS[task][0]}: it is {_TASKS[its][1]}. {_TASKS[task][2]}',
+            param="model",
+        )
+
+
+class EmbeddingRoutes:
+    """The handlers of one node. Its tenants share the memory for results."""
+
+    def __init__(self) -> None:
+        self._memory = Budget(_ALL_BYTES, "memory for embeddings")
+
+    async def openai(
+        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+    ) -> Response | None:
+        """``/v1/embeddings``."""
+        embedder, items = _embedder(own), _inputs(fields)
+        if not items:
+            raise CallerError("input is required: a text, a list of texts, or token ids", param="input")
+        in_base64 = fields.choice("encoding_format", ("float", "base64")) == "base64"
+        width = fields.integer("dimensions", embedder.dimensions, 1, embedder.dimensions)
+        kept = fields.integer("truncate_prompt_tokens", 0, -1, 1 << 31)  # vLLM's; -1: as many as fit
+        limit = min(kept, own.spec.context) if kept > 0 else own.spec.context
+        texts = _Texts(items, "input", fields.flag("truncate") or bool(kept), limit)
+
+        def entry(index: int, result: bytes) -> bytes:
+            vector = _shortened(result, width, unit=embedder.normalize and width < embedder.dimensions)
+            shown_as = b'"%b"' % base64.b64encode(vector) if in_base64 else _floats(vector)
+            return b'{"object":"embedding","index":%d,"embedding":%b}' % (index, shown_as)
+
+        async with self._computed(texts, own, node, request) as done:
+            rest = {"object": "list", "model": own.spec.name, "usage": _usage(done)}
+            return await _send_list("data", map(entry, range(len(items)), done.results), rest, writer)
+
+    async def ollama(
+        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+    ) -> Response | None:
+        """``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
+        embedder = _embedder(own)
+        width = min(fields.integer("dimensions", 0, 0, 1 << 31) or embedder.dimensions, embedder.dimensions)
+        items = [] if fields.get("input") == "" else _inputs(fields)
+        texts = _Texts(items, "input", fields.flag("truncate", default=True), _ollama_limit(fields, own))
+        unit = not embedder.normalize or width < embedder.dimensions
+        async with self._computed(texts, own, node, request) as done:
+            rest = {
+                "model": fields.text("model") or own.spec.name,
+                "total_duration": int((request.waited_s + done.took_s) * 1e9),
+                "load_duration": int(request.waited_s * 1e9),
+                "prompt_eval_count": done.tokens,
+            }
+            vectors = (_floats(_shortened(result, width, unit=unit)) for result in done.results)
+            return await _send_list("embeddings", vectors, rest, writer)
+
+    async def legacy(
+        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
+    ) -> Response:
+        """``/api/embeddings``, Ollama's older route."""
+        items = [prompt] if (prompt := fields.text("prompt")) else []
+        texts = _Texts(items, "prompt", fields.flag("truncate", default=True), _ollama_limit(fields, own))
+        async with self._computed(texts, own, node, request) as done:
+            return Response(200, b'{"embedding":%b}' % _floats(b"".join(done.results)), _JSON)
+
+    async def rerank(
+        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
+    ) -> Response:
+        """``/v1/rerank``. A request with ``texts`` instead of ``documents`` gets the bare list of Text Embeddings Inference."""
+        embedder, bare = _embedder(own), fields.given("texts") and not fields.given("documents")
+        param = "texts" if bare else "documents"
+        if not fields.given("query"):
+            raise CallerError("query is required: the text that the documents are ranked for", param="query")
+        documents = _documents(fields.get(param), param)
+        most = fields.integer("top_n", fields.integer("top_k", 0, 0, 1 << 31), 0, 1 << 31) or len(documents)
+        repeats = fields.flag("return_text" if bare else "return_documents")
+        squashes = embedder.sigmoid and not fields.flag("raw_scores")
+        texts = _Texts(documents, param, fields.flag("truncate", default=True), own.spec.context, fields.text("query"))
+        async with self._computed(texts, own, node, request) as done:
+            scores = [struct.unpack("<f", result)[0] for result in done.results]
+        best = sorted(range(len(scores)), key=lambda index: -scores[index])[:most]
+        ranked = [(index, _sigmoid(scores[index]) if squashes else scores[index]) for index in best]
+        if bare:
+            rows = [
+                {"index": at, "score": score, **({"text": documents[at]} if repeats else {})} for at, score in ranked
+            ]
+            return Response(200, dump_json(rows), _JSON)
+        results = [
+            {"index": at, "relevance_score": score, **({"document": {"text": documents[at]}} if repeats else {})}
+            for at, score in ranked
+        ]
+        head = {"id": request.request_id, "object": "list", "model": own.spec.name}
+        return json_response(head | {"results": results, "usage": _usage(done)})
+
+    @asynccontextmanager
+    async def _computed(
+        self, texts: _Texts, own: EntryModel, node: ApiModel, request: Request
+    ) -> AsyncIterator[_Computed]:
+        """Compute, and count the memory of ids and results until the answer is written."""
+        embedder, began = _embedder(own), trio.current_time()
+        if len(texts.items) > MAX_INPUTS:
+            raise CallerError(f"{texts.param} may have at most {MAX_INPUTS} entries", param=texts.param)
+        inputs: list[TokenInput] = []
+        with self._memory.share(request.tenant) as share:
+
+            def count(size: int) -> None:
+                if share.taken + size > MAX_REQUEST_BYTES:
+                    raise CallerError(
+                        f"the ids and results of {texts.param} would take more than {MAX_REQUEST_BYTES // MB} MB:"
+                        " send it in several requests",
+                        param=texts.param,
+                    )
+                share.grow(size)
+
+            count(len(texts.items) * embedder.dimensions * VALUE_BYTES)
+            async for part in _encoded(texts, own):
+                count(sum(len(each.ids) for each in part))
+                inputs += part
+            results = await node.embeddings.pool(inputs, request.tenant) if inputs else []
+            yield _Computed(results, sum(each.tokens for each in inputs), trio.current_time() - began)
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+_TEXTS_AT_ONCE: Final = 128  # the tokenizer is serial, and a question must get its turn
+_CHARS_AT_ONCE: Final = 128 << 10
+
+
+def _embedder(own: EntryModel) -> EmbedderSpec:
+    assert own.embedder is not None  # noqa: S101 - the route has checked the model's task
+    return own.embedder
+
+
+def _inputs(fields: Fields) -> Sequence[Any]:
+    match given := fields.get("input"):
+        case None:
+            return []
+        case str() | [int(), *_]:
+            return [given]
+        case list():
+            return given
+    raise CallerError(f"input must be a text, a list of texts, or token ids, not {shown(given)}", param="input")
+
+
+def _documents(given: object, param: str) -> list[str]:
+    if not isinstance(given, list) or not given:
+        raise CallerError(f"{param} must be a list of at least one text, not {shown(given)}", param=param)
+    texts = [item.get("text") if isinstance(item, dict) else item for item in given]
+    return [checked_text(text, f"{param}[{at}]") for at, text in enumerate(texts)]
+
+
+def _ollama_limit(fields: Fields, own: EntryModel) -> int:
+    asked = fields.object("options").integer("num_ctx", 0, -1, 1 << 31)
+    return min(asked, own.spec.context) if asked > 0 else own.spec.context
+
+
+async def _encoded(texts: _Texts, own: EntryModel) -> AsyncIterator[Sequence[TokenInput]]:
+    """The inputs as ids, a few at a time."""
+    of_ids = bool(texts.items) and isinstance(texts.items[0], list)
+    assert isinstance(own.text, InputText)  # noqa: S101 - an embedder has a folder, and so a text worker
+    for first, items in _slices(texts.items):
+        numbered = [(f"{texts.param}[{at}]", item) for at, item in enumerate(items, first)]
+        if of_ids:
+            yield [_from_ids(item, param, texts, own) for param, item in numbered]
+            await trio.lowlevel.checkpoint()
+        else:
+            checked = [checked_text(item, param) for param, item in numbered]
+            yield await own.text.inputs(
+                checked, query=texts.query, limit=texts.limit, truncate=texts.truncate, param=texts.param, first=first
+            )
+
+
+def _slices(items: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any]]]:
+    first, size = 0, 0
+    for end, item in enumerate(items, 1):
+        size += len(item) if isinstance(item, str | list) else 0
+        if end == len(items) or end - first == _TEXTS_AT_ONCE or size >= _CHARS_AT_ONCE:
+            yield first, items[first:end]
+            first, size = end, 0
+
+
+def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> TokenInput:
+    """The ids that the model wants around a text are added, unless they are there."""
+    try:
+        ids = token_ids(given, param, own.spec.vocab_size)
+    except CallerError as error:
+        foreign = isinstance(given, list) and all(type(token) is int and token >= 0 for token in given)
+        raise CallerError(f"{error.message}. {_OTHER_TOKENIZER}", param=param) if foreign else error from None
+    if not ids:
+        raise CallerError(f"{param} has no token ids", param=param)
+    before, after = _embedder(own).before, _embedder(own).after
+    ids = ids[len(before) :] if ids[: len(before)] == before else ids
+    ids = ids[: -len(after)] if after and ids[-len(after) :] == after else ids
+    room = texts.limit - len(before) - len(after)
+    if room < 1 or (len(ids) > room and not texts.truncate):
+        raise ContextLengthExceeded(
+            f"the input length exceeds the context length: {param} has more than {texts.limit} tokens", param=param
+        )
+    whole = (*before, *ids[:room], *after)
+    return TokenInput(struct.pack(f"<{len(whole)}i", *whole))
+
+
+# --- answers ----------------------------------------------------------------------------------------------------------
+
+
+def _usage(done: _Computed) -> dict[str, int]:
+    return {"prompt_tokens": done.tokens, "total_tokens": done.tokens}
+
+
+def _sigmoid(score: float) -> float:
+    small = math.exp(-abs(score))
+    return (1.0 if score >= 0 else small) / (1.0 + small)
+
+
+def _shortened(vector: bytes, width: int, *, unit: bool) -> bytes:
+    """The first ``width`` values. ``unit``: scaled to the length 1."""
+    if not unit:
+        return vector[: width * VALUE_BYTES]
+    values = struct.unpack_from(f"<{width}f", vector)
+    length = math.hypot(*values) or 1.0
+    return struct.pack(f"<{width}f", *[value / length for value in values])
+
+
+def _floats(vector: bytes) -> bytes:
+    """A JSON list. Nine digits give every float32 back exactly, in half the bytes of a double."""
+    count = len(vector) // VALUE_BYTES
+    return b"[%b]" % (b",".join([b"%.9g"] * count) % struct.unpack(f"<{count}f", vector))
+
+
+async def _send_list(name: str, items: Iterable[bytes], rest: dict[str, Any], writer: Writer) -> Response | None:
+    """Answer with ``rest`` and a list called ``name``: at once if that is short, else in parts."""
+    part = bytearray(b'%b,"%b":[' % (dump_json(rest).rstrip()[:-1], name.encode()))
+    for index, item in enumerate(items):
+        if len(part) >= _PART_BYTES:
+            if not writer.started:
+                await writer.start(200, _JSON)
+            await writer.send(bytes(part))
+            await trio.lowlevel.checkpoint()
+            part.clear()
+        part += b"," + item if index else item
+    part += b"]}"
+    if not writer.started:
+        return Response(200, bytes(part), _JSON)
+    await writer.send(bytes(part))
+    return None

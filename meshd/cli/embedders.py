@@ -1,0 +1,36 @@
+"""What ``meshd run`` does with an embedding model or a reranker, which cannot chat."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Final
+
+import typer
+
+from meshd.client import Client
+from meshd.errors import UsageError
+
+_EXAMPLES: Final[Mapping[str, tuple[str, str, Mapping[str, object]]]] = {
+    "embedding": ("turns texts into vectors", "/v1/embeddings", {"input": ["a text", "another"]}),
+    "rerank": ("ranks documents for a query", "/v1/rerank", {"query": "a pet", "documents": ["a car", "a cat"]}),
+}
+
+
+def tasks_in(room: Client) -> dict[str, str]:
+    """The room's models that do not chat, each with its task."""
+    return {model["id"]: model["task"] for model in room.get("/v1/models")["data"] if model.get("task")}
+
+
+def use(room: Client, url: str, name: str, task: str, text: str) -> None:
+    """Print the vector of ``text``, as Ollama does. Without one, say how apps use the model."""
+    does, path, body = _EXAMPLES[task]
+    example = f"curl {url}{path} -H 'Content-Type: application/json' -d '{json.dumps({'model': name, **body})}'"
+    if text and task == "embedding":
+        typer.echo(json.dumps(room.embed([text], model=name)[0]))
+    elif text:
+        raise UsageError(f"{name} {does} and answers no question: {example}")
+    else:
+        typer.echo(f"{name} is ready. It {does}, and does not chat. Apps use it like this:\n  {example}", err=True)
+        if task == "embedding":
+            typer.echo(f"Ollama's /api/embed works too, and so does: meshd run {name} 'a text'", err=True)

@@ -1,0 +1,116 @@
+"""Spreads one request's inputs over the replicas of an embedder. Pure; times are monotonic seconds.
+
+The inputs are cut into small batches, and a replica gets the next one whenever it has room, so each works at its own pace. No
+replica keeps state, so every fault has one cure: another replica computes the batch. That happens when a call fails, and also
+when a replica is idle while a batch is overdue elsewhere (a *hedged request*, Dean and Barroso, 2013). The first answer counts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.inference.pooling import MAX_BATCH_INPUTS
+from meshd.vocabulary import NodeId
+
+BATCH_TOKENS: Final = 512
+DEPTH: Final = 2  # batches of one request at a replica: the next is there when one ends
+HEDGE_S: Final = 0.5
+PAUSE_S: Final = 0.5  # for a replica after its call failed
+_PATIENCE: Final = 3.0  # times what the idle replica would need
+_FEWEST_BATCHES: Final = 8  # so that a few texts spread too
+_SMALLEST_TOKENS: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class PoolReplica:
+    """A replica that may get work. ``queued_tokens``: what this node's other requests have there."""
+
+    node: NodeId
+    token_s: float
+    longest: int  # input that it holds
+    queued_tokens: int = 0
+    last_resort: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class InputBatch:
+    """Inputs ``[start, end)`` of the request."""
+
+    start: int
+    end: int
+    tokens: int
+    longest: int
+
+
+Call = tuple[InputBatch, NodeId]
+
+
+def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
+    """Cut inputs of these lengths into batches, in their order."""
+    most = min(BATCH_TOKENS, max(_SMALLEST_TOKENS, sum(lengths) // _FEWEST_BATCHES))
+    found, start, tokens = [], 0, 0
+    for end, length in enumerate(lengths, 1):
+        tokens += length
+        if end == len(lengths) or tokens + lengths[end] > most or end - start == MAX_BATCH_INPUTS:
+            found.append(InputBatch(start, end, tokens, max(lengths[start:end])))
+            start, tokens = end, 0
+    return found
+
+
+class Spread:
+    """One request. ``calls`` are those that run, each with its start; the caller ends a call that has left it."""
+
+    def __init__(self, lengths: Sequence[int]) -> None:
+        self._waiting = deque(batches_of(lengths))
+        self.calls: dict[Call, float] = {}
+        self._paused: dict[NodeId, float] = {}
+
+    @property
+    def done(self) -> bool:
+        return not self._waiting and not self.calls
+
+    def assign(self, replicas: Sequence[PoolReplica], now: float) -> list[Call]:
+        """Return the calls to start now."""
+        held = Counter(node for _, node in self.calls)
+        ready = [replica for replica in replicas if self._paused.get(replica.node, -math.inf) <= now]
+        ready = [replica for replica in ready if not replica.last_resort] or ready
+        ready.sort(key=lambda replica: (replica.queued_tokens + _SMALLEST_TOKENS) * replica.token_s)
+        started = []
+        for depth in range(DEPTH):
+            for replica in ready:
+                if held[replica.node] == depth and (batch := self._next_for(replica, now, idle=not depth)):
+                    self.calls[batch, replica.node] = now
+                    held[replica.node] += 1
+                    started.append((batch, replica.node))
+        return started
+
+    def answered(self, batch: InputBatch) -> None:
+        """A batch has its results, so all its calls end."""
+        self.calls = {call: began for call, began in self.calls.items() if call[0] != batch}
+
+    def failed(self, call: Call, now: float) -> None:
+        """A call has failed, or its replica is gone."""
+        batch, node = call
+        self._paused[node] = now + PAUSE_S
+        if self.calls.pop(call, None) is not None and not any(other == batch for other, _ in self.calls):
+            self._waiting.appendleft(batch)
+
+    def _next_for(self, replica: PoolReplica, now: float, *, idle: bool) -> InputBatch | None:
+        for batch in self._waiting:
+            if batch.longest <= replica.longest:
+                self._waiting.remove(batch)
+                return batch
+        if not idle:
+            return None
+        newest = {batch: began for (batch, _), began in self.calls.items()}  # a later call overwrites an earlier one
+        overdue = (
+            batch
+            for batch, began in newest.items()
+            if batch.longest <= replica.longest
+            and now - began >= max(HEDGE_S, _PATIENCE * batch.tokens * replica.token_s)
+        )
+        return next(overdue, None)
