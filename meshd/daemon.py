@@ -221,6 +221,7 @@ class Daemon:
             )
             host.chain.requests.subscribe(instruments.request)
             host.chain.requests.subscribe(lambda *_: instruments.model_requests.labels(host.name).inc())
+            host.embeddings.ended.subscribe(lambda done: instruments.embedding(host.name, done))
             host.chain.steps.subscribe(instruments.step)
             host.chain.context.planned = lambda: self.residency.planned_context(host)
             return host

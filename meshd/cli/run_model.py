@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import typer
 
 from meshd import user_text
-from meshd.cli import ask, background, models
+from meshd.cli import ask, background, embedders, models
 from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
     Means,
@@ -107,6 +107,9 @@ def run(
         if not url:
             folder = state_dir(state)
             room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
+        if task := embedders.tasks_in(room).get(name):
+            embedders.use(room, launch.url, name, task, asked)
+            return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
         usual = 0.0 if asked else ask.CHAT_TEMPERATURE
@@ -220,6 +223,11 @@ class Launch:
         if flags and found:
             _note("--join is left out, as the node runs already: `meshd stop` ends it")
 
+    @property
+    def url(self) -> str:
+        """The node's address."""
+        return self._foreign[0] if self._foreign else background.own_url(self._folder)
+
     def means(self) -> Means:
         from meshd.hosting.placement import on_processor
 
@@ -233,7 +241,8 @@ class Launch:
     def choices(self) -> list[ModelChoice]:
         specs = [] if self._foreign else [model.spec for model in self._store.models()]
         stored = [(spec.name, -(-spec.weight_bytes(spec.whole) // MB), DTYPES[spec.dtype].engine) for spec in specs]
-        return choices(self.means(), room_models(self._peers()), stored)
+        mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
+        return [each for each in choices(self.means(), room_models(self._peers()), stored) if each.name not in mute]
 
     def serve(self, given: str | None, *, here: bool) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
@@ -287,9 +296,13 @@ class Launch:
             *kept_models.read(self._settings),
             *listed,
         ]
-        name = known[0] if known else _first(self.choices())
+        mute = embedders.tasks_in(self._room) if self._room else self._stored_embedders()
+        name = next((each for each in known if each not in mute), None) or _first(self.choices())
         _note(f"asking {name}")
         return name
+
+    def _stored_embedders(self) -> set[str]:
+        return set() if self._foreign else {model.name for model in self._store.models() if model.embedder}
 
     def _pulled_elsewhere(self, name: str) -> str | None:
         """The room's name for a model that no node serves, but one has on its disk."""
