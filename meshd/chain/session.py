@@ -611,7 +611,7 @@ class Session:
             self._current = older[-1]
             self._progress(now)
             # Hops that saw a later attempt no longer report on this one. Re-send it if a loss is likely.
-            return self._again(now) if self._current.nodes & self._refused else []
+            return self._again(now) if self._current.nodes & self._refused else self._pump(now)
         if self._replacements.full(self.route, bad, now):
             return self._all_full(bad, reason, found.missing, now)
         if any(self._replicas.pending(layers) for layers in found.missing):

@@ -2,13 +2,13 @@
 
 
 class ScriptedDrafts:
-    """Guesses the ``ids`` as they will be, each one right with the chance ``right``, and a random number at a time."""
+    """Guesses the ``ids`` as they will be, each one right with the chance ``right``, and a random number at a time. With a
+    ``guess_s``, an answer waits in vain whenever that number is 0."""
 
     source = "model"
-    guess_s = 0.0
 
-    def __init__(self, ids, rng, right=0.75):
-        self.ids, self.rng, self.right = ids, rng, right
+    def __init__(self, ids, rng, right=0.75, guess_s=0.0):
+        self.ids, self.rng, self.right, self.guess_s = ids, rng, right, guess_s
 
     def chance(self, ids, ahead):
         return self.right

@@ -104,7 +104,9 @@ class Schedule:
             request = replace(request, forced=tuple(want[: rng.randrange(1, n)]))
         self.tally.requests += 1
         try:
-            drafts = [ScriptedDrafts((*prompt, *want), rng)] if rng.random() < 0.8 else []
+            drafts = (
+                [ScriptedDrafts((*prompt, *want), rng, guess_s=rng.choice([0.0, 0.0005]))] if rng.random() < 0.8 else []
+            )
             one = self.room.request(ENTRY, request, drafts=drafts)
         except StageUnavailable:
             assert not self.calm, "layers are there and no route was found"

@@ -27,7 +27,9 @@ class SteadyDrafts(ScriptedDrafts):
 
 
 class FrozenDrafts(SteadyDrafts):
-    guess_s = 0.005
+    def __init__(self, right):
+        super().__init__(right)
+        self.guess_s = 0.005
 
     def propose(self, ids, ahead, most):
         return ()

@@ -87,7 +87,7 @@ class Box(Loopback):
         host = len(self._hosts)
         self._hosts[name] = host
         others = [f"{self.net.address(i)}:{MESH_PORT}" for i in range(self.net.hosts - 1) if i != host]
-        known = ("--join", ",".join(others), "--mesh-key", str(self.room.home / "mesh.key"))
+        known = (*(("--join", ",".join(others)) if others else ()), "--mesh-key", str(self.room.home / "mesh.key"))
         within = self.net.words(host, ())
         self.room.add(name, *flags, *known, host=self.net.address(host), join=False, within=within)
 
