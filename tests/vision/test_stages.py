@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import gguf
 import numpy as np
 import pytest
 import trio
@@ -12,19 +13,22 @@ from meshd.chain.steps import pack_ids
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import stage as stage_module
 from meshd.inference.llama_engine.projector import Projector
+from meshd.inference.llama_engine.slices import Part, write_gguf
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.pictures import Picture, place_pictures
 from meshd.inference.text.messages import Pixels
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.rows import embedded_untrusted
 from meshd.inference.worker.stage import Item
+from meshd.models.gguf.reader import open_gguf
 from meshd.models.projector import PROJECTOR_FILE
 from meshd.vocabulary import MB, LayerRange
-from tests.models.tiny_gguf import stored, tiny_gguf
+from tests.models.tiny_gguf import HIDDEN, TOKENS, stored, tiny_gguf
 from tests.vision.tiny import KINDS, library_answer, noise, tiny_projector
 
 pytestmark = pytest.mark.gguf
 
+F32 = gguf.GGMLQuantizationType.F32
 IMAGES = [noise(1), noise(2, (48, 88))]
 TEXTS = ["Look:", " and", " What differs?"]
 
@@ -45,8 +49,8 @@ def prompt_of(folder):
     return ids, trio.run(place_pictures, ids, pictures, rows)
 
 
-def logits_of(folder, ids, pictures, answer):
-    stages = [LlamaStage(folder, LayerRange(*ends), threads=1, kv_bytes=32 * MB) for ends in ((0, 4), (4, 8))]
+def logits_of(folder, ids, pictures, answer, ranges=((0, 4), (4, 8))):
+    stages = [LlamaStage(folder, LayerRange(*ends), threads=1, kv_bytes=32 * MB) for ends in ranges]
     every = [*ids, *answer[:-1]]
     rows = embedded_untrusted(pack_ids(every) + pictures.rows(0, len(ids)), len(every), stages[0])
     for stage in stages:
@@ -71,6 +75,31 @@ def test_the_logits_are_those_of_the_library(tmp_path, monkeypatch, architecture
     assert bool(pictures.spans) == (architecture != "llama")
     if pictures.spans:  # read like text, they give another answer
         assert np.abs(logits_of(folder, ids, replace(pictures, spans=()), answer) - wanted).max() > 10 * error
+
+
+def with_per_layer_inputs(source, target, width=32):
+    """As Gemma 4 E2B, whose layers each look the token up."""
+    model, numbers = open_gguf(source), np.random.default_rng(2)
+    keys = {key: (model.types[key], value) for key, value in model.metadata.items()}
+    keys["gemma4.embedding_length_per_layer_input"] = "UINT32", width
+    shapes = {"per_layer_token_embd": (len(TOKENS), 8 * width), "per_layer_model_proj": (8 * width, HIDDEN)}
+    own = {"inp_gate": (width, HIDDEN), "proj": (HIDDEN, width), "post_norm": (HIDDEN,)}
+    shapes |= {"per_layer_proj_norm": (width,)} | {f"blk.{at}.{name}": own[name] for at in range(8) for name in own}
+    parts = [Part(each.name, F32, each.shape, each.pieces) for each in model.tensors]
+    for name, shape in shapes.items():
+        parts.append(Part(f"{name}.weight", F32, shape, [numbers.standard_normal(shape, np.float32) / 4].copy))
+    write_gguf(target, keys, parts, lambda _part: None)
+    return target
+
+
+def test_a_model_that_runs_only_whole_sees_as_the_library_does(tmp_path):
+    plain = tiny_gguf(tmp_path / "plain.gguf", "gemma4", layers=8, kind="F32")
+    source = with_per_layer_inputs(plain, tmp_path / "tiny.gguf")
+    folder = stored(source, tmp_path / "m")
+    answer, wanted = library_answer(
+        source, tiny_projector(folder / PROJECTOR_FILE), "<__media__>".join(TEXTS), IMAGES, 4
+    )
+    assert np.abs(logits_of(folder, *prompt_of(folder), answer, [(0, 8)]) - wanted).max() < 0.01 * wanted.std()
 
 
 @pytest.mark.parametrize(

@@ -373,7 +373,7 @@ class LlamaStage:
 
     def _run(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> Iterator[Array]:
         """Each item's emitted rows, or their logits at the model's end."""
-        rows = np.concatenate([item.rows if item.rows.dtype == np.float32 else self.embed(item.rows) for item in items])
+        rows = np.concatenate([self._embedded(item.rows) for item in items])
         wanted = [row >= item.n - item.emit for item in items for row in range(item.n)]
         out = self._through(layers, items, rows, wanted if logits else None)
         at = 0
@@ -383,6 +383,11 @@ class LlamaStage:
             if layers.end < self.num_layers:  # nothing goes downstream from the end
                 item.state.log(item.start, part)
             yield part[len(part) - item.emit :]
+
+    def _embedded(self, rows: Array) -> Array:
+        if rows.dtype.names:  # a prompt with pictures (`rows.embedded_untrusted`)
+            return rows["row"]
+        return rows if rows.dtype == np.float32 else self.embed(rows)
 
     def embed(self, ids: Array) -> Array:
         if self._embedding is None:
@@ -649,7 +654,7 @@ def _rotary(items: Sequence[Item]) -> bytes:
 def _tokens(items: Sequence[Item]) -> list[int]:
     if any(item.rows.dtype == np.float32 for item in items):
         raise BadTensor("this model runs only whole, and takes token ids instead of hidden states")
-    return [token for item in items for token in item.rows.tolist()]
+    return [token for item in items for token in (item.rows["id"] if item.rows.dtype.names else item.rows).tolist()]
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:

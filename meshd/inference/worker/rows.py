@@ -73,12 +73,15 @@ def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Arr
 
 
 def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
-    """The ``n`` rows that enter the first layer: those of pictures as they came, and the embeddings of the other ids."""
+    """The ``n`` records that enter the first layer. A ``row`` is a picture's as it came, or else the embedding of its ``id``.
+    Some models also read the ids, and get 0 for a picture's, as in llama.cpp."""
     ids = np.frombuffer(body, "<i4", n)
     of_picture = ids >= FIRST_PICTURE_ID
-    rows = stage.embed(ids_untrusted(np.where(of_picture, 0, ids).astype("<i4").tobytes(), n, stage.vocab_size))
-    rows[of_picture] = residual_untrusted(body[4 * n :], int(of_picture.sum()), stage.hidden_size, "fp32")
-    return rows
+    records: Array = np.empty(n, [("id", np.int64), ("row", np.float32, stage.hidden_size)])
+    records["id"] = ids_untrusted(np.where(of_picture, 0, ids).astype("<i4").tobytes(), n, stage.vocab_size)
+    records["row"] = stage.embed(records["id"])
+    records["row"][of_picture] = residual_untrusted(body[4 * n :], int(of_picture.sum()), stage.hidden_size, "fp32")
+    return records
 
 
 def _largest(rows: Array) -> Any:

@@ -6,8 +6,8 @@ from typing import Final
 
 from meshd.models.gguf.architectures import Metadata, listed
 
-_SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe")
-"""Architectures beyond the table in which llama.cpp does nothing to a token's embedding that it does not do to a picture's."""
+_SURVEYED: Final = ("qwen2vl", "lfm2", "lfm2moe", "llama4", "muse-glimmer", "gemma4")
+"""Architectures beyond the table whose graphs take a picture's rows as they take embeddings, except for `picture_scale`."""
 
 _ON_A_GRID: Final = ("qwen2vl_merger", "qwen2.5vl_merger", "qwen3vl_merger", "qwen2.5o")
 
@@ -19,8 +19,11 @@ def has_grid(metadata: Metadata) -> bool:
 
 def picture_scale(metadata: Metadata) -> float:
     """The factor between a projector's rows and those that a stage takes."""
-    declared = metadata.get(f"{metadata['general.architecture']}.embedding_scale")
-    return float(declared) if declared and listed(metadata) else 1.0
+    name = metadata["general.architecture"]
+    if listed(metadata):  # its stages take rows that are scaled already
+        return float(metadata.get(f"{name}.embedding_scale") or 1.0)
+    # The library takes every row for a token's, and Gemma scales only those.
+    return float(metadata[f"{name}.embedding_length"] ** -0.5) if name == "gemma4" else 1.0
 
 
 def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
