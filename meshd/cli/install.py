@@ -49,7 +49,7 @@ def install(
     added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))  # it opens no port
     if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
-            restart(client)
+            restart(client, anew=True)  # the installer may have made another environment
     if added.engine == "gguf":
         typer.echo(f"gguf is installed: llama.cpp {added.how or 'was here already'}")
     else:

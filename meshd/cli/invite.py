@@ -75,6 +75,8 @@ def invite(
         typer.echo(json.dumps({name: made.get(name) for name in _JSON_FIELDS}, indent=2))
     else:
         _show(made)
+        if not (ask_only or url) and background.is_plain(folder) and installed(folder) is None:
+            typer.echo("For this device to return after a power cut too: meshd service install --user", err=True)
 
 
 def _ttl_s(text: str) -> float:

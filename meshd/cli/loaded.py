@@ -13,6 +13,7 @@ from rich.console import RenderableType
 from meshd.cli import background
 from meshd.cli.choices import size_text
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, api_key, plain_table, show, state_dir, urls_of
+from meshd.cli.install import reported
 from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of
 from meshd.cli.models import ModelsDir, document_of
 from meshd.client import Client, NoEntry, RequestFailed
@@ -20,6 +21,7 @@ from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError, UsageError
 from meshd.identity.state_folder import holder_of
+from meshd.install.services.choice import controlled
 from meshd.models.names import find_model, short_name
 from meshd.vocabulary import MB
 
@@ -290,13 +292,18 @@ def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> 
 
 
 def _end_node(folder: Path) -> str:
-    if not background.stop(folder):
+    runs, service = holder_of(folder) is not None, controlled(folder)
+    if service is not None:  # it would start the node again
+        with reported():
+            service.stop()
+    if not (background.stop(folder) or runs):
         return _no_node(folder)
     names = ", ".join(kept(folder))
     _keep(folder, {})
     listed = ", ".join(returning(folder))
     stays = f"; {listed} will return with it, from the room's list" if listed else ""
-    return "stopped this device's node" + (f", and unloaded {names}" if names else "") + stays
+    at_boot = "; it starts again at the next boot" if service else ""
+    return "stopped this device's node" + (f", and unloaded {names}" if names else "") + stays + at_boot
 
 
 def _forget(folder: Path, model: str, *, in_room: bool) -> str:

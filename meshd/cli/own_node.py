@@ -17,19 +17,19 @@ from meshd.cli.restart import wait_for
 from meshd.errors import LocalError
 from meshd.identity import node_key
 from meshd.identity.state_folder import holder_of
-from meshd.install.services.choice import installed
+from meshd.install.services.choice import controlled
 
 MEET_S: Final = 15.0
 DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
 
 
 def ensure(folder: Path) -> RunningNode:
-    """Return the folder's node. A service of the user's own that is stopped is started, else a node in the background."""
+    """Return the folder's node. If none runs, its service is started, or else a node in the background."""
     if (node := background.find(folder)) is not None:
         return node
-    if (service := installed(folder)) is not None and service.per_user:
+    if (service := controlled(folder)) is not None:
         with reported():
-            service.install()
+            service.start()
         node = of_service(folder)
     else:
         node = background.start(folder)

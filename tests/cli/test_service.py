@@ -145,6 +145,9 @@ def test_without_systemd_a_script_keeps_the_node_running(
         first = int(lock.read_text())
         os.kill(first, 9)
         rooms.until(lambda: lock.read_text().strip() not in ("", str(first)), "it is started anew")
+        assert run(["stop", *arguments]) == 0
+        assert run(["service", "status", *arguments]) == service.NOT_RUNNING
+        assert (run(["restart", *arguments]), run(["service", "status", *arguments])) == (0, 0)
     finally:
         assert run(["service", "uninstall", *arguments]) == 0
     assert told() == "0 4 * * * mine\n"

@@ -9,12 +9,14 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from meshd import system
 from meshd.config import default_state_dir
+from meshd.install import overlay
 from meshd.install.bootstrap import is_termux, lasting
 from meshd.install.services import systemd
 from meshd.install.services.launchd import LaunchdJob
 from meshd.install.services.script import CronJob, TermuxBoot
-from meshd.install.services.service import Service
+from meshd.install.services.service import FileService, Service
 from meshd.install.services.task_scheduler import ScheduledTask
 
 AUTHOR: Final = "meshd service install"
@@ -29,13 +31,20 @@ def choose(*, per_user: bool, state: Path | None) -> Service:
         manager = ScheduledTask if platform.system() == "Windows" else LaunchdJob
     elif is_termux() or not systemd.has_systemd():
         manager, per_user = TermuxBoot if is_termux() else CronJob, True
-    return manager(folder, owner, per_user, lasting(Path(sys.executable).with_name("meshd")), AUTHOR)
+    python = overlay.installed_python() if overlay.is_entered() else Path(sys.executable)
+    return manager(folder, owner, per_user, lasting(python.with_name("meshd")), AUTHOR)
 
 
 def installed(state: Path) -> Service | None:
     """Return the service that starts the node of a state folder at boot, if there is one."""
     services = (choose(per_user=per_user, state=state) for per_user in (True, False))
     return next((service for service in services if service.is_installed()), None)
+
+
+def controlled(state: Path) -> FileService | None:
+    """Return that service if this user can stop and start it without removing it."""
+    service = installed(state)
+    return service if isinstance(service, FileService) and (service.per_user or system.is_admin()) else None
 
 
 def _state_of(owner: str) -> Path:
