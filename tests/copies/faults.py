@@ -1,4 +1,4 @@
-"""What can be wrong with the pieces that a node sends."""
+"""What can be wrong with the pieces that a node sends, and with the files of its cache."""
 
 import hashlib
 
@@ -7,6 +7,35 @@ import trio
 from msgspec.structs import replace
 
 FAULTS = ("late", "flipped", "torn", "stale", "shifted", "short")
+
+
+class DiskFaults:
+    """Damages the files of a cache on disk. A stale file is one that some cache had earlier, sound in itself."""
+
+    def __init__(self, rng):
+        self._rng, self._seen = rng, []
+
+    def strike(self, folder):
+        """Return what was done, or "" if the folder has no file."""
+        rng, paths = self._rng, sorted(folder.glob("*.span"))
+        if not paths:
+            return ""
+        self._seen = [*self._seen[-16:], *(data for path in paths[:4] if (data := path.read_bytes()))]
+        path, fault = rng.choice(paths), rng.choice(("torn", "flipped", "zeroed", "stale", "stale", "erased"))
+        data = path.read_bytes()
+        at = rng.randrange(len(data) + 1)
+        match fault:
+            case "torn":
+                path.write_bytes(data[:at])
+            case "flipped":
+                path.write_bytes(data[:at] + bytes(byte ^ 1 for byte in data[at : at + 1]) + data[at + 1 :])
+            case "zeroed":
+                path.write_bytes(data[:at] + bytes(len(data[at : at + 512])) + data[at + 512 :])
+            case "stale":
+                path.write_bytes(rng.choice(self._seen or [b""]))
+            case "erased":
+                path.unlink()
+        return fault
 
 
 def sealed(fields):
@@ -21,6 +50,8 @@ def spoil(engine, rng, faults=FAULTS, share=1.0):
 
     async def spoilt(ask):
         made = await export(ask)
+        if not made.piece:  # the snapshot of layers of which none is recurrent
+            return made
         piece, fields, at = made.piece, msgpack.unpackb(made.piece[32:]), rng.randrange(len(made.piece))
         match rng.choice(faults) if rng.random() < share else "":
             case "late":
@@ -31,7 +62,9 @@ def spoil(engine, rng, faults=FAULTS, share=1.0):
                 piece = piece[:at]
             case "stale":
                 piece = sent[0]
-            case "shifted":
+            case "shifted" if fields[3][
+                1
+            ]:  # a lie about a snapshot's position is one about its values: no check finds it
                 fields[3][0] += 1
                 piece = sealed(fields)
             case "short":

@@ -11,6 +11,7 @@ from meshd.errors import BadTensor, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.copies import WorkerCopies
 from meshd.inference.worker.messages import Positions
+from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.sessions import Sessions
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import MAX_POSITION
@@ -22,9 +23,9 @@ IDS = np.random.default_rng(3).integers(3, 90, 3000)
 
 
 class Worker:
-    def __init__(self, stage):
+    def __init__(self, stage, budget=256 * MB):
         assert stage.layout
-        self.stage, self.sessions = stage, Sessions(256 * MB, new=stage.state)
+        self.stage, self.sessions = stage, Sessions(budget, new=stage.state, prefixes=PrefixCache(budget, 60.0))
         self.copies = WorkerCopies(stage, self.sessions, "digest")
 
     def ask(self, request, shape=Positions):
@@ -91,15 +92,33 @@ def llama_stages(tmp_path_factory):
     from meshd.inference.llama_engine.stage import LlamaStage
     from tests.models.tiny_gguf import stored, tiny_gguf
 
-    def of(architecture, *, gpu="", **more):
+    def of(architecture, *, gpu="", kv_bytes=32 * MB, **more):
         home = tmp_path_factory.mktemp("llama")
         folder = stored(tiny_gguf(home / "tiny.gguf", architecture, **more), home / "m")
         return lambda layers: stack.enter_context(
-            closing(LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, cuts=(2,), gpu=gpu))
+            closing(LlamaStage(folder, layers, threads=1, kv_bytes=kv_bytes, cuts=(2,), gpu=gpu))
         )
 
     with ExitStack() as stack:
         yield of
+
+
+def test_a_pool_that_is_full_of_conversations_shrinks_for_a_copy(llama_stages):
+    budget, layers = MB, LayerRange(0, 2)
+    make = llama_stages("llama", kv_bytes=budget)
+    primary, standby = Worker(make(layers)), Worker(make(layers), budget)
+    sessions, turns = standby.sessions, itertools.count()
+    while not sessions.prefixes.evicted:
+        name, ids = str(turn := next(turns)), IDS[turn : turn + 128]
+        sessions.begin(name, layers, prompt_prefix((), ids.astype("<i4").tobytes(), 64), most=0, tokens=0, now=0.0)
+        standby.step(layers, 0, ids, name, len(ids))
+        sessions.drop(name)
+    assert standby.stage.pool_bytes > 0.9 * budget
+    primary.step(layers, 0, IDS[:COPIED])
+    primary.copy_to(standby, layers, layers, COPIED)
+    assert standby.restore(layers, COPIED) == COPIED
+    assert len(sessions.prefixes)
+    np.testing.assert_array_equal(*(each.step(layers, COPIED, IDS[COPIED:END]) for each in (primary, standby)))
 
 
 COMMON = ["llama", "gpt-oss", "gemma3", "gemma4", "qwen35", "qwen3next"]

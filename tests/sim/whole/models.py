@@ -29,7 +29,7 @@ def flag(layers: int) -> str:
 class ModelsRoom(Room):
     """``changes`` are the loads and unloads: (time, device, event)."""
 
-    model_flags = ()
+    has_model = False
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)

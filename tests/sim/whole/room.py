@@ -38,7 +38,7 @@ OVERDUE_S: Final = 1.0
 class Room:
     """See the module."""
 
-    model_flags: tuple[str, ...] = ("--model", MODEL)
+    has_model = True  # else each device is told its own
 
     def __init__(self, dice: Dice, net: Net, processes: Processes, home: Path) -> None:
         self.net, self.processes = net, processes
@@ -51,6 +51,9 @@ class Room:
         self._steady: dict[str, tuple[object, float]] = {}  # what a device is like, since when
         self._died: list[tuple[float, LayerRange]] = []
         self.over = trio.CancelScope()
+        rng = dice.stream("model")
+        model = f"{MODEL},recurrent={int(rng.random() < 0.3)}"
+        self._flags = (*(("--model", model) if self.has_model else ()), "--cache-disk-mb", rng.choice("011"))
 
     # --- who is there -------------------------------------------------------------------------------------------------
 
@@ -60,7 +63,7 @@ class Room:
         device = self.devices[name] = Device(
             name,
             [
-                *("--name", name, *self.model_flags, "--capacity-mb", str(capacity_mb), "--mesh", str(address)),
+                *("--name", name, *self._flags, "--capacity-mb", str(capacity_mb), "--mesh", str(address)),
                 *("--http", f"{address.host}:8090", "--insecure-lan", "--no-mdns", "--log-level", "error"),
                 *("--route-seed", str(self._dice.stream(f"routes {name}").getrandbits(31))),
                 *(("--join", ",".join(joins)) if joins else ()),

@@ -19,8 +19,10 @@ from unittest import mock
 
 import trio
 
+from meshd.copies import disk, disk_cache
 from meshd.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine
+from tests.copies.faults import DiskFaults
 from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
@@ -75,6 +77,8 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
         mock.patch("meshd.hosting.host.CopySettings", partial(CopySettings, lag_rows=2)),  # answers are short here
+        mock.patch.multiple(disk_cache, LONG_TOKENS=32, NEW_TOKENS=16),  # and so are prompts
+        mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
         mock.patch("meshd.hosting.serving.StageLoader", SlowLoader),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
@@ -106,6 +110,7 @@ class Script:
         self.room.devices = devices
         self.settled_s = self.ended_at = 0.0
         self._count = plan.nodes or self.rng.randint(5, 8)
+        self._disk_faults = DiskFaults(dice.stream("disks"))
         self._wishes = 0
         self._asking = True
         self._spared: list[Device] = []
@@ -250,6 +255,7 @@ class Script:
             self._drain: 1,
             self._break_engine: 1,
             self._evict: 2,
+            self._spoil_disk: 3,
         }
         tempo = self.rng.choice([0.3, 1.0, 1.0, 2.0])
         while trio.current_time() < until:
@@ -354,6 +360,12 @@ class Script:
         engine = device.engine if device is not None else None
         if isinstance(engine, HashEngine):
             evict(engine.worker)
+
+    async def _spoil_disk(self) -> None:
+        for device in self.room.devices.values():
+            if fault := self._disk_faults.strike(device.home / disk.FOLDER):
+                self.room.note(device.name, f"has a file of its cache {fault}")
+                self.room.tally["spoilt files"] += 1
 
     # --- the end of a live run ----------------------------------------------------------------------------------------
 

@@ -126,6 +126,7 @@ def sealed(
             mock.patch.object(random, "Random", Drawn),
             mock.patch.object(random, "SystemRandom", Drawn),
             mock.patch.object(os, "urandom", urandom),
+            mock.patch.object(random, "_urandom", urandom),  # that of `secrets`
             mock.patch.object(trio.to_thread, "run_sync", threads.inline),
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
