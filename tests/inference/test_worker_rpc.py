@@ -7,11 +7,11 @@ from contextlib import suppress
 import trio
 
 from meshd.errors import Busy
-from meshd.inference.worker.rpc import Caller
+from meshd.inference.worker.rpc import WorkerCaller
 from meshd.links.interface import Message
 
 
-class Refusing(Caller):
+class Refusing(WorkerCaller):
     def call(self, message, answer):
         answer(Busy("no room for copies"))
         return 1

@@ -19,7 +19,7 @@ from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.worker.client import WorkerClient
 from meshd.inference.worker.messages import WorkerConfig
-from meshd.inference.worker.rpc import Answer, Caller
+from meshd.inference.worker.rpc import Answer, WorkerCaller
 from meshd.kv_budget import tokens_held
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, ModelSpec
@@ -28,7 +28,7 @@ DEFAULT_KV_BYTES: Final = 1 << 30
 MAX_BATCH: Final = 32
 
 
-class _Pacer(Caller):
+class _Pacer(WorkerCaller):
     """Drives a `HashWorker` in trio's time."""
 
     def __init__(self, worker: HashWorker) -> None:

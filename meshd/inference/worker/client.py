@@ -48,7 +48,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
-from meshd.inference.worker.rpc import Caller, WorkerRpc
+from meshd.inference.worker.rpc import WorkerCaller, WorkerRpc
 from meshd.kv_budget import kv_bytes_for
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
@@ -140,7 +140,7 @@ def _mb(size_bytes: int) -> int:
 class WorkerClient(ABC):
     """The calls of `Engine`, as messages to a worker's loop."""
 
-    def __init__(self, link: Caller, info: EngineInfo) -> None:
+    def __init__(self, link: WorkerCaller, info: EngineInfo) -> None:
         self._link = link
         self._info = info
 

@@ -34,7 +34,7 @@ MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
 Answer = Callable[[Message | MeshdError], None]
 
 
-class Caller(ABC):
+class WorkerCaller(ABC):
     """Makes calls to a worker's loop."""
 
     @abstractmethod
@@ -68,7 +68,7 @@ class Caller(ABC):
         return reply
 
 
-class WorkerRpc(Caller):
+class WorkerRpc(WorkerCaller):
     """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
