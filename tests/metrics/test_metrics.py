@@ -92,7 +92,7 @@ def asked(layers, *, leave=False, **more) -> dict[str, float]:
 
 def test_what_an_engine_refuses_is_no_work() -> None:
     found = asked(LayerRange(0, 12), kv_bytes=1)
-    assert found['meshd_engine_refusals_total{reason="busy"}'] == 5  # the entry tries for two seconds
+    assert found['meshd_engine_refusals_total{reason="busy"}'] == 6  # every 0.4 s for two seconds
     assert found['meshd_layer_tokens_total{phase="prefill"}'] == 0
 
 
