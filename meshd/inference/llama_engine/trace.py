@@ -129,7 +129,7 @@ class GraphTrace:
 
     def fingerprint_of_all(self) -> int:
         """One fingerprint of the whole graph."""
-        found = self._fingerprints({}, (), ())
+        found = self._fingerprints({}, {}, (), first=True)
         return hash(tuple(found[address] for address, node in self._nodes.items() if node.flags & COMPUTE))
 
     def fingerprints(
@@ -140,29 +140,31 @@ class GraphTrace:
         ``blocks`` are the model's layers that the blocks stand for, and ``output`` names their results. Rows enter the first one
         as ``entry``, or else as the table's rows. The weights in ``absent`` are not there.
         """
-        names = [f"{output}-{block}" for block in range(real.stop)]
-        if not self.has(*names, LOGITS):
+        names = {block: f"{output}-{block}" for block in range(max(real.start - 1, 0), real.stop)}
+        if not self.has(*names.values(), LOGITS):
             return []
-        given = {self._named[name]: blocks[real.start] + 1 + at - real.start for at, name in enumerate(names)}
+        layers = {block: blocks[block] for block in real}
+        given = {self._named[name]: blocks[real.start] + 1 + block - real.start for block, name in names.items()}
         if entry and not real.start:
             given[self._named[entry]] = blocks[0]
-        found = self._fingerprints(given, blocks, absent)
+        found = self._fingerprints(given, layers, absent, first=not entry)
         writes: dict[int, set[int]] = {block: set() for block in real}
         for address, node in self._nodes.items():
             if node.view_src in self._caches and len(self._sources[address]) > 1:
                 writes.get(_block_of(self._caches[node.view_src], -1), set()).add(found[address])
-        layers = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
-        return [*layers, found[self._named[LOGITS]]]
+        own = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
+        return [*own, found[self._named[LOGITS]]]
 
-    def _fingerprints(self, given: Mapping[int, int], blocks: Sequence[int], absent: Collection[str]) -> dict[int, int]:
-        """Each node's. For its readers, a node in ``given`` is just the input of that layer."""
-        seen = {address: self._leaf(address, blocks, absent) for address in self._leaves}
+    def _fingerprints(self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool) -> dict[int, int]:
+        """Each node's. For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each
+        real block. Only the ``first`` slice gets the table's true rows."""
+        seen = {address: self._leaf(address, layers, absent) for address in self._leaves}
         found: dict[int, int] = {}
         get_rows = operator("GET_ROWS")
         for address, node in self._nodes.items():
             sources = self._sources[address]
             if self._is_lookup(node):
-                found[address] = hash("lookup")
+                found[address] = hash(("lookup", first))
             elif node.op == get_rows and node.source(1).name == b"out_ids":  # only a last layer selects rows
                 found[address] = seen[sources[0]]
             else:
@@ -171,13 +173,13 @@ class GraphTrace:
             seen[address] = hash(("input", given[address])) if address in given else found[address]
         return found
 
-    def _leaf(self, address: int, blocks: Sequence[int], absent: Collection[str]) -> int:
+    def _leaf(self, address: int, layers: Mapping[int, int], absent: Collection[str]) -> int:
         leaf = self._leaves[address]
         name, block = leaf.name.decode(), _block_of(leaf, -1)
         if leaf.flags & _INPUT:
             return hash((_form(leaf), _contents(leaf)))
-        if 0 <= block < len(blocks):
-            name = _NUMBER.sub(str(blocks[block]), name)
+        if block >= 0:
+            name = _NUMBER.sub(str(layers.get(block, f"stand-in {block}")), name)
         if name == "token_embd.weight" or name.startswith("leaf_"):  # a table may be a hole of another type
             return hash((leaf.ne[0], leaf.ne[1]))
         return hash((name, _form(leaf), name in absent, address in self._caches and block in self._windowed))

@@ -261,10 +261,11 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     if architecture_of(metadata).uncut and not _own(metadata, "nextn_predict_layers"):
         return {}
     changed: dict[str, Any] = {"block_count": len(blocks), "nextn_predict_layers": None}
-    for key, value in metadata.items():
-        short = key.removeprefix(f"{name}.")
-        if short != key and isinstance(value, list) and len(value) >= count and short != "rope.dimension_sections":
-            changed[short] = [value[layer] for layer in blocks]
+    by_layer = {
+        key: [value[layer] for layer in blocks]
+        for key, value in metadata.items()
+        if isinstance(value, list) and len(value) >= count and not key.endswith(".rope.dimension_sections")
+    }
     for key, kind in ((_WINDOWED, windowed_layers(metadata)), (_RECURRENT, recurrent_layers(metadata))):
         if kind:
             changed[key] = [int(layer in kind) for layer in blocks]
@@ -274,7 +275,7 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
         glm = count in (47, 48) and _own(metadata, "vocab_size") == 154_880
         changed["expert_gating_func"] = _own(metadata, "expert_gating_func") or (_SIGMOID if glm else _SOFTMAX)
         changed["attention.q_lora_rank"] = _own(metadata, "attention.q_lora_rank") or 0
-    return {f"{name}.{key}": value for key, value in changed.items()}
+    return by_layer | {f"{name}.{key}": value for key, value in changed.items()}
 
 
 def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int] | None:

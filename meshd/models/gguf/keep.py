@@ -35,7 +35,8 @@ from meshd.models.spec import dissect
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
-_KEPT: Final = ("general.architecture", "general.quantization_version", "prism.")
+_KEPT: Final = ("general.architecture", "general.quantization_version")
+_DESCRIPTIVE: Final = ("general.", "tokenizer.", "split.", "quantize.")
 _INTEGERS: Final = frozenset({"I8", "I16", "I32", "I64"})  # of tables that some architectures look up
 
 
@@ -118,10 +119,10 @@ def _stored_layers(model: Gguf) -> int:
 
 def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[str, Any]:
     metadata, table = model.metadata, placed.get("token_embd.weight")
-    name = metadata["general.architecture"]
+    name, surveyed = metadata["general.architecture"], needs_survey(model)
     if table is None or len(table.shape) != 2:
         raise ModelRefused(f"GGUF architecture {name!r} cannot be run: 'token_embd.weight' is missing or no matrix")
-    if "output_norm.weight" not in placed and not (needs_survey(model) or is_embedder(metadata)):
+    if "output_norm.weight" not in placed and not (surveyed or is_embedder(metadata)):
         raise ModelRefused("GGUF tensor 'output_norm.weight' is missing")
     sizes: dict[str, int] = {}
     for stored, tensor in placed.items():
@@ -149,7 +150,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
             "metadata": {
                 key: [model.types[key], _as_json(value)]
                 for key, value in metadata.items()
-                if key.startswith((*_KEPT, f"{name}."))
+                if key in _KEPT or key.startswith(f"{name}.") or (surveyed and not key.startswith(_DESCRIPTIVE))
             },
             "types": {stored: tensor.kind for stored, tensor in placed.items()},
             "shared": dict(_shared(model)),
