@@ -20,6 +20,7 @@ from meshd.cli.common import Json, StateDir, bars, console, model_name, state_di
 from meshd.cli.loading import models_of
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
+from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, UsageError
 from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
@@ -88,6 +89,8 @@ def pull(
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
         raise
+    if note := uncut_note(model.spec, model.stride):
+        typer.echo(note, err=True)
     if as_json:
         typer.echo(json.dumps(document_of(model)))
     else:

@@ -17,7 +17,7 @@ from meshd.cli.loaded import foreign_urls, listed_in, reach
 from meshd.cli.loading import present
 from meshd.cli.models import ensure
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
-from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms
+from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
 from meshd.election.forecast import ModelPlan, RoomPlan, one_more, plan_models
 from meshd.election.forecast import plan as plan_room
 from meshd.election.settings import ElectionSettings
@@ -124,7 +124,7 @@ def plan(
         raise UsageError(f"--without: {without} is not one of the {len(capacities)} nodes")
     if len(model) > MAX_MODELS:
         raise UsageError(f"{len(model)} models are given; a node serves at most {MAX_MODELS}")
-    found_here = [_local(name, state) for name in model]
+    found_here = [_local(name, state, as_json=as_json) for name in model]
     footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
@@ -175,9 +175,12 @@ def _gain(now: RoomPlan, then: RoomPlan) -> str:
     return " and ".join(words for applies, words in gains if applies)
 
 
-def _local(name: str, state: Path | None) -> LocalModel:
+def _local(name: str, state: Path | None, *, as_json: bool) -> LocalModel:
     spec, store = ensure(name, state)
-    return LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
+    local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
+    if note := uncut_note(spec, local.stride):
+        typer.echo(note, err=as_json)
+    return local
 
 
 def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int | None, *, as_json: bool) -> None:

@@ -85,6 +85,13 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
         )
 
 
+def uncut_note(spec: ModelSpec, stride: int) -> str:
+    """What users are told of a model that cannot be cut; empty for any other."""
+    if not 1 < spec.num_layers <= stride:
+        return ""
+    return f"{spec.name} runs only whole: one device must hold all its layers, and further devices are replicas"
+
+
 def sane_mb(capacity_mb: float) -> float:
     """Return a claimed capacity, or 0 if it is implausible."""
     return capacity_mb if 0 < capacity_mb <= MOST_MB else 0.0

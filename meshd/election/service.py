@@ -15,6 +15,7 @@ import trio
 
 from meshd.directory import Directory, Member, Roster
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
+from meshd.election.capacity import uncut_note
 from meshd.election.claims import Claim
 from meshd.election.elector import (
     ALONE,
@@ -107,7 +108,13 @@ class ElectionService:
         decision = self.elector.decision
         if decision.why == "small":
             need_mb = smallest_layer_mb(self._spec, self._settings)
-            return f"too small for one layer of {self._spec.name}: {decision.short_mb} MB short ({need_mb} MB needed)"
+            name = self._spec.name
+            what = (
+                f"{name}, which runs only whole"
+                if uncut_note(self._spec, self._settings.stride)
+                else f"one layer of {name}"
+            )
+            return f"too small for {what}: {decision.short_mb} MB short ({need_mb} MB needed)"
         return ""
 
     @property

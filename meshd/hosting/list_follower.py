@@ -15,6 +15,7 @@ import trio
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.assign import smallest_layer_mb
+from meshd.election.capacity import uncut_note
 from meshd.election.settings import ElectionSettings
 from meshd.errors import CallerError, MeshdError, ModelNotFound
 from meshd.eventlog import EventLog
@@ -399,9 +400,10 @@ def _trouble_of(host: ModelHost) -> str:
         return ""
     needed_mb = smallest_layer_mb(local.spec, election_settings(host.config, local))
     if needed_mb > (capacity_mb := serving.placement.capacity_mb):
-        return (
-            f"its {capacity_mb} MB hold no layer, which takes {needed_mb} MB: free memory there, or raise --capacity-mb"
-        )
+        what = "no layer, which takes"
+        if uncut_note(local.spec, local.stride):
+            what = "too little for a model that runs only whole and takes"
+        return f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
     return ""
 
 

@@ -46,6 +46,8 @@ enum { LOG_LEVEL_OUTPUT, LOG_LEVEL_ERROR, LOG_LEVEL_INFO };
 #define LOG_ERR printf
 #define LOG_INF printf
 """
+# These two are cut at every fourth layer, so they need more than four.
+DEEPER = "const uint32_t n_layer_min = arch == LLM_ARCH_LLAMA4 || arch == LLM_ARCH_SMOLLM3 ? 8 : n_layer_given;"
 PRINTABLE = 94
 LETTERS = [*BYTES[:PRINTABLE], "Ġ", "Ċ", "Ġt"]
 
@@ -63,7 +65,7 @@ def library_ggufs(folder: Path) -> dict[str, list[Path]]:
 def _program() -> Path:
     libraries = Path(shared_library("llama")._name).parent
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "meshd" / "test-llama-archs"
-    program = cache / hashlib.sha256(f"{SOURCE.sha256} {libraries} {HELPERS}".encode()).hexdigest()[:12]
+    program = cache / hashlib.sha256(f"{SOURCE.sha256} {libraries} {HELPERS} {DEEPER}".encode()).hexdigest()[:12]
     if program.exists():
         return program
     if (compiler := shutil.which(os.environ.get("CXX", "c++"))) is None:
@@ -75,6 +77,8 @@ def _program() -> Path:
             if member.isfile() and name.endswith((".h", "/test-llama-archs.cpp")) and not name.startswith("common/"):
                 (cache / name).parent.mkdir(parents=True, exist_ok=True)
                 (cache / name).write_bytes(archive.extractfile(member).read())
+    test = cache / "tests" / "test-llama-archs.cpp"
+    test.write_text(test.read_text().replace("n_layer_min = 0) {", f"n_layer_given = 0) {{ {DEEPER}"))
     (cache / "tests" / "common.h").write_text(HELPERS)
     (cache / "tests" / "log.h").touch()
     flags = ["-std=c++17", "-w", "-Iinclude", "-Iggml/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}"]

@@ -155,7 +155,9 @@ class GraphTrace:
         own = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
         return [*own, found[self._named[LOGITS]]]
 
-    def _fingerprints(self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool) -> dict[int, int]:
+    def _fingerprints(
+        self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool
+    ) -> dict[int, int]:
         """Each node's. For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each
         real block. Only the ``first`` slice gets the table's true rows."""
         seen = {address: self._leaf(address, layers, absent) for address in self._leaves}
