@@ -269,7 +269,7 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
     model_options.n_gpu_layers, model_options.use_extra_bufts = 0, repacked
     model = lib.llama_model_load_from_file(os.fsencode(path), model_options)
     assert model, path
-    options.n_ctx, options.n_batch, options.n_ubatch = 4096, 64, 64
+    options.n_ctx, options.n_batch, options.n_ubatch = 0, 64, 64  # 0: the model's own context
     options.n_threads = options.n_threads_batch = 1
     options.flash_attn_type, options.op_offload = 1, False
     options.kv_unified = options.swa_full = True

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 import numpy as np
 
 from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.cell_lists import ListedAttention, lacks_cell_list
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
     Array,
@@ -167,6 +168,10 @@ class _Program:
                 then(partial(matmul.multiply, node))
             elif node.op == product and matmul and node.src[0] in matmul.groups:
                 waiting += in_groups(node, matmul.groups[node.src[0]])
+            elif lacks_cell_list(node):
+                if (listed := ListedAttention(node)).tiled:
+                    then(listed.gather)
+                waiting.append(listed.node)
             elif node.flags & COMPUTE and node.op not in no_work:
                 waiting.append(node)
             if node.name == leave:

@@ -1,0 +1,53 @@
+"""Gives flash attention a list of the cells to read, where llama.cpp gives it none, as for latent attention (MLA).
+
+Without a list the kernel cuts the whole pool into tiles, and for a single row into a part for each thread. The last bits of a
+result would then depend on where other sessions have their cells. With a list, the tiles of a prompt's block are counted over
+its own session's cells, and fewer rows are summed cell by cell.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
+
+_MASK, _LIST = 3, 5  # operands
+_I32: Final = 26
+_TILE_ROWS: Final = 64  # the kernel takes tiles from so many rows on
+_HIDDEN: Final = 0xFC00  # minus infinity in half precision
+
+
+def lacks_cell_list(node: GgmlTensor) -> bool:
+    """True for flash attention over a cache that has no list."""
+    return node.op == operator("FLASH_ATTN_EXT") and not node.src[_LIST] and node.source(1).name.startswith(b"cache_")
+
+
+class ListedAttention:
+    """``node`` computes what ``original`` does, with a list. If it is ``tiled``, call `gather` before each pass, when the mask is
+    there."""
+
+    def __init__(self, original: GgmlTensor) -> None:
+        self._original = original
+        self.tiled = original.source(0).ne[1] >= _TILE_ROWS
+        self._mask, self._list = GgmlTensor.from_buffer_copy(original.source(_MASK)), GgmlTensor(type=_I32)
+        self._held: dict[str, Array] = {}
+        self._set("list", self._list, np.arange(self._mask.ne[0], dtype=np.int32).reshape(1, 1, 1, -1))
+        self.node = original.with_sources({_MASK: self._mask, _LIST: self._list})
+        self.node.owner = self
+
+    def gather(self) -> None:
+        """Leave out the cells that no row sees."""
+        given = self._original.source(_MASK)
+        memory = (ctypes.c_char * (given.nb[3] * given.ne[3])).from_address(given.data)
+        mask: Array = np.ndarray(given.ne[::-1], np.uint16, memory, strides=given.nb[::-1])
+        cells = np.flatnonzero((mask != _HIDDEN).any(axis=(0, 1, 2)))
+        self._set("list", self._list, cells.astype(np.int32).reshape(1, 1, 1, -1))
+        self._set("mask", self._mask, np.ascontiguousarray(mask[..., cells]))
+
+    def _set(self, name: str, tensor: GgmlTensor, values: Array) -> None:
+        self._held[name] = values
+        tensor.ne[:], tensor.data = values.shape[::-1], values.ctypes.data
+        tensor.nb[:] = np.cumprod([values.itemsize, *values.shape[:0:-1]]).tolist()
