@@ -51,6 +51,7 @@ from meshd.cli.pictures import with_pictures
 from meshd.client import Client, NoEntry
 from meshd.client.answer import Content
 from meshd.dtypes import DTYPES, SAFETENSORS
+from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
@@ -260,6 +261,8 @@ class Launch:
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
             _note(f"its log: {self._folder / LOG_FILE}")
+        if (stored := self._store.find(wanted)) and (note := uncut_note(stored.spec, stored.stride)):
+            _note(note)
         try:
             return room, bring_up(room, wanted, digest, here=here, named=given is not None)
         except NoEntry:

@@ -63,7 +63,9 @@ class _Surveyor:
                 raise ModelRefused("llama.cpp computes it otherwise from the parts of the file that meshd stores")
         yield uncut
         if embedding and output and can_fill():
-            cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in _STRIDES if n < self._count)
+            # Llama 4 ends the process at a smaller stride.
+            strides = (4,) if self._config["model_type"] == "llama4" else _STRIDES
+            cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in strides if n < self._count)
             if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
                 yield found
 

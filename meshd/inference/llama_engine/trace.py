@@ -106,7 +106,7 @@ class GraphTrace:
             if not touched.isdisjoint(sources):
                 touched.add(address)
         readers = Counter(source for sources in self._sources.values() for source in sources)
-        names = [name for name in self._rows_of(width) if self._named[name] not in touched]
+        names = [name for name in self._rows_of(width) if self._named[name] not in touched and not name.endswith("-0")]
         return next((name for name in reversed(names) if readers[self._named[name]] > 1), "")
 
     def layer_output(self, layers: int, width: int) -> str:

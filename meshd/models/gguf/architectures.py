@@ -238,6 +238,8 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
     before = list(range(layers.start - layers.start % rules.stride, layers.start))
+    if metadata["general.architecture"] == "llama4" and len(own) < count:  # it wants a layer without rotation
+        more = list(range(layers.end, min(count, layers.start - len(before) + rules.stride)))
     while len(own) < count and _is_lite(metadata, len(before) + len(own) + len(more)):
         more.append(layers.start)
     if layers.end == count:  # otherwise they go after the exit point and are never computed
@@ -271,6 +273,9 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
             changed[key] = [int(layer in kind) for layer in blocks]
     if dense := _own(metadata, "leading_dense_block_count"):
         changed["leading_dense_block_count"] = sum(layer < dense for layer in blocks)
+    heads = by_layer.get(f"{name}.attention.head_count")
+    if heads and not heads[0]:  # the library sizes every layer's attention by the first one's heads
+        heads[0] = _own(metadata, "attention.head_count")[0]
     if name == "deepseek2":  # older files leave both to the number of layers
         glm = count in (47, 48) and _own(metadata, "vocab_size") == 154_880
         changed["expert_gating_func"] = _own(metadata, "expert_gating_func") or (_SIGMOID if glm else _SOFTMAX)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -31,8 +32,11 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")
+    quiet = os.environ | {"GGML_NO_BACKTRACE": "1"}  # else the library starts a debugger as it ends
     try:
-        child = subprocess.run(command, input=header_of(model), capture_output=True, timeout=_LIMIT_S, check=False)  # noqa: S603  no shell, our own module
+        child = subprocess.run(  # noqa: S603  no shell, our own module
+            command, input=header_of(model), env=quiet, capture_output=True, timeout=_LIMIT_S, check=False
+        )
     except subprocess.TimeoutExpired:
         raise ModelRefused(f"{refusal}: llama.cpp has not built it within {_LIMIT_S:.0f} s") from None
     if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
