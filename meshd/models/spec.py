@@ -28,7 +28,7 @@ from meshd.models.checkpoint import (
     read_checkpoint,
 )
 from meshd.models.files import disk_errors
-from meshd.models.gguf.architectures import Survey, cached_values, facts_of
+from meshd.models.gguf.architectures import PLANNED_STATES, Survey, cached_values, facts_of
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------
@@ -266,7 +266,10 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
         num_layers=count,
         hidden_size=hidden,
         vocab_size=vocab,
-        layer_bytes=tuple(middle if size is None else size for size in known),
+        layer_bytes=tuple(
+            (middle if size is None else size) + (PLANNED_STATES * survey.states[layer] if survey else 0)
+            for layer, size in enumerate(known)
+        ),
         embed_bytes=embed_bytes,
         # A tied head counts as all of `embed_bytes`, positions included: a node with both ends subtracts exactly that again.
         head_bytes=tail_bytes + (embed_bytes if anatomy.tied else 0),

@@ -93,9 +93,9 @@ def test_a_model_that_is_there_whole_and_in_parts_comes_once(hub, store, tag):
 def test_a_type_that_is_too_new_is_refused_by_name(tmp_path, store):
     path = tiny_gguf(tmp_path / "m.gguf", layers=1)
     data, name = bytearray(path.read_bytes()), b"token_embd.weight"
-    data[data.index(name) + len(name) + 20] = 42
+    data[data.index(name) + len(name) + 20] = 99
     path.write_bytes(data)
-    with pytest.raises(ModelRefused, match="type Q2_0 cannot be run yet"):
+    with pytest.raises(ModelRefused, match="type number 99 cannot be run yet"):
         pull(str(path), store, quantised=True)
 
 

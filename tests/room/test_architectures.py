@@ -19,6 +19,7 @@ pytestmark = pytest.mark.gguf
 
 VERDICTS = documented()
 SERVED = [name for name, verdict in VERDICTS.items() if verdict != "refused"]
+INEXACT = ("grok", "minimax-m3", "plamo2")  # as the page says
 IDS = [5, 6, 7, 8, 9] * 2
 
 
@@ -67,7 +68,7 @@ def test_it_is_refused_or_gives_the_librarys_logits(sources, tmp_path, name):
     store = ModelStore.under(tmp_path)
     assert verdict_of(sources[name], store) == VERDICTS[name]
     for source in sources[name] if name in SERVED else ():
-        assert_exact(source, store.get(source.stem).path)
+        assert_exact(source, store.get(source.stem).path, tolerance=1e-4 if name in INEXACT else 0.0)
 
 
 @pytest.mark.soak

@@ -12,6 +12,7 @@ import ctypes
 import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +28,7 @@ from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap,
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.weights import ModelWeights, can_fill, rescale_attention
 from meshd.models.files import disk_errors
+from meshd.models.gguf.tensor_types import BLOCKS
 
 VERSION: Final = str(lib.__version__)
 
@@ -52,13 +54,13 @@ def _traits(kind: int) -> Any:
     return function("get_type_traits", ctypes.POINTER(_Traits), ctypes.c_int)(kind).contents
 
 
-def widen(data: bytes, kind: gguf.GGMLQuantizationType) -> Array:
+def widen(data: bytes, kind: IntEnum) -> Array:
     """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
-    values, size = gguf.GGML_QUANT_SIZES[kind]
+    values, size = BLOCKS[kind]
     traits = _traits(int(kind))
     if (traits.values, traits.size) != (values, size) or not traits.widen:  # another version's, or nothing to do
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind).astype(np.float32)
-    out = np.empty(len(data) // size * values, np.float32)
+    out: Array = np.empty(len(data) // size * values, np.float32)
     traits.widen(data, out.ctypes.data, len(out))
     return out
 

@@ -212,11 +212,12 @@ class Pool:
     # `Context.share` also hands on a recurrent state, or the lack of one, even with no cells. These three leave it where it is.
 
     def _read(self, move: _Move) -> Iterator[bytes]:
-        """The library leaves out what lies beyond a sliding window, so no piece is longer."""
+        """The library leaves out what lies beyond a sliding window, so no piece is longer. Llama 4's windows begin at
+        multiples of their length, so no piece crosses one."""
         context, passing = self.context, self._shape.passing
         step = min(self._shape.attention_span or _GRAIN, _GRAIN)
-        for start in range(move.own, move.end, step):
-            context.share(move.sequence, passing, start, min(move.end, start + step))
+        for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
+            context.share(move.sequence, passing, max(start, move.own), min(move.end, start + step))
             context.share(GONE, passing, 0, 0)
             data = context.read_sequence(passing).tobytes()
             context.forget(passing)

@@ -15,6 +15,7 @@ import struct
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -38,18 +39,19 @@ from meshd.models.gguf.architectures import (
     part_shared,
     text_only,
 )
+from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
-Widen = Callable[[bytes, gguf.GGMLQuantizationType], Any]
+Widen = Callable[[bytes, IntEnum], Any]
 """Dequantises blocks to a float32 array."""
 
 STAND_IN_TOKENS: Final = 32
 _ALIGNMENT: Final = 32
 _PIECE_BYTES: Final = 256 << 10  # widened, a piece still fits the processor's cache
-_SMALLEST: Final = [gguf.GGMLQuantizationType[name] for name in ("IQ1_S", "Q4_0", "F16")]
+_SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 _SCALARS: Final = {
     "UINT8": "<B",
@@ -72,14 +74,14 @@ class Part:
     ``place``: the file and the offset at which the store has these very bytes."""
 
     name: str
-    kind: gguf.GGMLQuantizationType
+    kind: IntEnum
     shape: tuple[int, ...]
     pieces: Callable[[], Iterable[Any]] | None
     place: tuple[Path, int] | None = None
 
     @property
     def size_bytes(self) -> int:
-        values, size = gguf.GGML_QUANT_SIZES[self.kind]
+        values, size = BLOCKS[self.kind]
         return int(np.prod(self.shape, dtype=np.int64)) // values * size
 
 
@@ -165,13 +167,13 @@ def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
     if "output.weight" not in outer:
         return {}
     table = outer["token_embd.weight"]
-    kind = next(kind for kind in _SMALLEST if table.shape[1] % gguf.GGML_QUANT_SIZES[kind][0] == 0)
+    kind = next(kind for kind in _SMALLEST if table.shape[1] % BLOCKS[kind][0] == 0)
     return {table.name: Part(table.name, kind, table.shape, None)}
 
 
 def _stand_in_vocabulary(outer: Mapping[str, Part]) -> dict[str, Part]:
     return {
-        name: Part(name, gguf.GGMLQuantizationType[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
+        name: Part(name, TYPES[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
         for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))
         if name in outer
     }
@@ -200,9 +202,9 @@ def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo) -> Part:
 
 def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
     """The last number of ``stored_shape`` counts the bytes of a row."""
-    values, size = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[kind]]
+    values, size = BLOCKS[TYPES[kind]]
     *rows, row_bytes = stored_shape
-    return Part(name, gguf.GGMLQuantizationType[kind], (*rows, row_bytes // size * values), None)
+    return Part(name, TYPES[kind], (*rows, row_bytes // size * values), None)
 
 
 def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
@@ -220,7 +222,7 @@ def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
 
 
 def _widened(part: Part, widen: Widen) -> Part:
-    f32, pieces = gguf.GGMLQuantizationType.F32, part.pieces
+    f32, pieces = TYPES["F32"], part.pieces
     if pieces is None or part.kind == f32 or part.kind.name not in GGUF:
         return part
 

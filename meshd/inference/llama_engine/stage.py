@@ -24,7 +24,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import gguf
 import numpy as np
 
 from meshd import device
@@ -54,6 +53,7 @@ from meshd.inference.worker.stage import Item
 from meshd.kv_budget import SPARE_CELLS, pool_cells
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
+    PLANNED_STATES,
     Architecture,
     GgufFacts,
     architecture_of,
@@ -63,6 +63,7 @@ from meshd.models.gguf.architectures import (
     layout_of,
     state_bytes,
 )
+from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.manifest import read_facts
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -198,7 +199,8 @@ class LlamaStage:
             sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
         self._cell_bytes = max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes
-        self._state_bytes = (sessions + _SPARE_SEQUENCES) * state
+        planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end)) if facts.survey else 0
+        self._state_bytes = (sessions + _SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
         self.before_growth: Callable[[], None] = lambda: None
@@ -688,7 +690,7 @@ class TokenTable:
         table = stored.checkpoint.tensors["token_embd.weight"]
         mapped: Array = np.memmap(stored.path / table.file, np.uint8, "r", table.start, table.shape)
         self._table: Array = np.asarray(mapped)
-        self._kind = gguf.GGMLQuantizationType[facts.types[table.name]]
+        self._kind = TYPES[facts.types[table.name]]
         scale = (not rules.lookup and facts.values.get(f"{facts.architecture}.embedding_scale")) or 1.0
         self._scale = np.sqrt(np.float32(stored.config["hidden_size"])) if rules.scaled else np.float32(scale)
 

@@ -18,7 +18,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import gguf
 import msgspec
 
 from meshd.errors import MeshdError, ModelRefused
@@ -27,6 +26,7 @@ from meshd.inference.llama_engine.slices import GgufSlice, Part, cut_slice, with
 from meshd.inference.llama_engine.trace import traced
 from meshd.inference.llama_engine.weights import can_fill
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
+from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.spec import dissect
 from meshd.vocabulary import LayerRange
 
@@ -40,9 +40,7 @@ class _Surveyor:
     def __init__(self, folder: Path, metadata: Mapping[str, Any], tensors: Mapping[str, Any]) -> None:
         self._folder, self._config = folder, json.loads((folder / "config.json").read_bytes())
         self._count = int(self._config["num_hidden_layers"])
-        parts = [
-            Part(name, gguf.GGMLQuantizationType[kind], tuple(shape), None) for name, (kind, shape) in tensors.items()
-        ]
+        parts = [Part(name, TYPES[kind], tuple(shape), None) for name, (kind, shape) in tensors.items()]
         keys = {key: (kind, value) for key, (kind, value) in metadata.items() if text_only(key)}
         self._original = GgufSlice(folder, keys | without_tokenizer(self._config["model_type"], parts), parts)
         stored = self._config["gguf"]["types"]

@@ -90,6 +90,9 @@ class Survey:
     output: _Name = ""
 
 
+PLANNED_STATES: Final = 13
+"""So many recurrent states of a surveyed model count as its weights, because the engine allocates them at its start."""
+
 _SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`
 _WINDOWED: Final = "attention.sliding_window_pattern"
 _RECURRENT: Final = "attention.recurrent_layers"

@@ -294,10 +294,10 @@ def _refuse_unknown_types(model: Gguf) -> None:
     import numpy as np  # noqa: PLC0415  see above
 
     for kind, tensor in {tensor.kind: tensor for tensor in model.tensors}.items():
-        known = gguf.GGMLQuantizationType[kind]
         try:
+            known = gguf.GGMLQuantizationType[kind]
             gguf.quants.dequantize(np.zeros(gguf.GGML_QUANT_SIZES[known][1], np.uint8), known)
-        except NotImplementedError as error:
+        except (KeyError, NotImplementedError) as error:
             raise ModelRefused(f"GGUF tensor {tensor.name!r} has type {kind}, which cannot be converted") from error
 
 

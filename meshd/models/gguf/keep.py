@@ -104,7 +104,8 @@ def needs_survey(model: Gguf) -> bool:
     """True unless the table of architectures covers this model, with all its tensors, or it is an embedder."""
     outer = (tensor for tensor in model.tensors if not _LAYER.match(tensor.name) and not is_shared(tensor))
     unlisted = listed(model.metadata) is None or any(tensor.name not in _ENDS for tensor in outer)
-    return unlisted and not is_embedder(model.metadata)
+    new = any(tensor.kind == "Q2_0" for tensor in model.tensors)  # a survey keeps it from versions that lack the type
+    return (unlisted or new) and not is_embedder(model.metadata)
 
 
 def _stored_layers(model: Gguf) -> int:

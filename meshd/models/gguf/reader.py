@@ -25,11 +25,6 @@ _NAMED_TOKENS: Final = tuple(f"tokenizer.ggml.{name}_token_id" for name in ("bos
 _VERSIONS: Final = (2, 3)
 _SPLIT: Final = frozenset({"split.no", "split.count", "split.tensors.count"})
 _PIECE_BYTES: Final = 4 << 20
-_NEWER_TYPES: Final = {
-    40: "NVFP4",
-    41: "Q1_0",
-    42: "Q2_0",
-}  # which the ``gguf`` package lacks, in some versions or in all
 _PART: Final = re.compile(
     r"(?P<name>.+)-(?P<number>[0-9]{5})-of-(?P<count>[0-9]{5})(?P<suffix>\.gguf)\Z", re.IGNORECASE
 )
@@ -205,16 +200,15 @@ class _Header:
 
     def _tensor(self) -> tuple[str, str, tuple[int, ...], int, int]:
         """Its name, type, shape, offset and size."""
-        import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
+        from meshd.models.gguf.tensor_types import BLOCKS, TYPES  # noqa: PLC0415  brings numpy
 
         name = self._text()
         shape = tuple(self._number("Q") for _ in range(self._count("I")))[::-1]
         number = self._number("I")
-        if number not in set(gguf.GGMLQuantizationType):
-            named = _NEWER_TYPES.get(number, f"number {number}")
-            raise ModelRefused(f"GGUF tensors of type {named} cannot be run yet: take another quantisation")
-        kind = gguf.GGMLQuantizationType(number)
-        values, size = gguf.GGML_QUANT_SIZES[kind]
+        if number not in BLOCKS:
+            raise ModelRefused(f"GGUF tensors of type number {number} cannot be run yet: take another quantisation")
+        kind = TYPES(number)
+        values, size = BLOCKS[kind]
         if not shape or shape[-1] % values:
             raise ValueError(f"tensor {name!r} of {kind.name} has shape {list(shape)}")
         return name, kind.name, shape, self._number("Q"), prod(shape) // values * size

@@ -19,12 +19,12 @@ PROMPT = 70
 IDS, OTHERS = np.random.default_rng(3).integers(3, 100, (2, PROMPT + 12))
 
 
-def assert_exact(source: Path, folder: Path, edges: list[int] | None = None) -> None:
-    """``folder`` has the stored ``source``. It is cut at ``edges``, by default at up to three of its boundaries."""
+def assert_exact(source: Path, folder: Path, *, tolerance: float = 0.0) -> None:
+    """``folder`` has the stored ``source``. It is cut at up to three of its boundaries."""
     truth = whole_logits(source, IDS.tolist(), prompt=PROMPT)
     assert np.isfinite(truth).all()
     legal = read_manifest(folder).spec.boundaries(stride_of(read_facts(folder).values))
-    edges = edges or sorted({*legal[:3], *legal[-2:]})
+    edges = sorted({*legal[:3], *legal[-2:]})
     stages = [LlamaStage(folder, LayerRange(*ends), threads=1, kv_bytes=256 * MB) for ends in pairwise(edges)]
     for stage in stages:
         stage.measure()
@@ -44,7 +44,7 @@ def assert_exact(source: Path, folder: Path, edges: list[int] | None = None) -> 
 
     def check(what, end, *sessions):
         logits, start = step(end, *sessions)
-        np.testing.assert_array_equal(logits, truth[start:end], what)
+        np.testing.assert_allclose(logits, truth[start:end], rtol=0, atol=tolerance, err_msg=what)
 
     ours, company = session(), session()
     step(64, company)

@@ -12,7 +12,9 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.errors import BadTensor, ModelRefused  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
-from meshd.models.manifest import MANIFEST_FILE, parse_manifest_untrusted
+from meshd.kv_budget import token_bytes
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
 from meshd.models.pull import pull
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore
@@ -48,7 +50,20 @@ def test_it_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride, cac
     source, model = pulled(tmp_path, architecture, layers=3)
     survey = model.manifest.survey
     assert (model.stride, survey.cached, survey.states) == (stride, (cached,) * 3, (state,) * 3)
+    weights = sum(tensor.size_bytes for tensor in open_gguf(source).tensors if tensor.name.startswith("blk.0."))
+    assert model.spec.layer_bytes[0] == weights + 13 * state
+    assert token_bytes(model.spec, model.spec.whole) == pytest.approx(2 * 3 * cached, abs=3)
     assert_exact(source, model.path)
+
+
+def test_a_type_that_only_the_library_knows_is_computed(tmp_path):
+    source = tiny_gguf(tmp_path / "tiny.gguf", kind="Q2_0", layers=2)
+    model = pull(str(source), ModelStore.under(tmp_path), quantised=True)
+    assert (model.spec.dtype, model.quantisation, model.stride, format_of(model.manifest)) == ("Q2_0", "Q2_0", 1, 3)
+    assert_exact(source, model.path)
+    assert QspecFile(record(model.path), model.spec).noise
+    with pytest.raises(ModelRefused, match="Q2_0, which cannot be converted"):
+        pull(str(source), ModelStore.under(tmp_path / "torch"))
 
 
 def test_layers_that_share_a_cache_stay_together(uncut):

@@ -1,0 +1,22 @@
+"""The types of GGUF tensors: those of the ``gguf`` package, and those that llama.cpp has gained since.
+
+The package brings numpy, so the daemon must not import this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import IntEnum
+from typing import Any, Final
+
+import gguf
+
+_NEWER: Final = {"NVFP4": (40, 64, 36), "Q1_0": (41, 128, 18), "Q2_0": (42, 64, 18)}  # number, and as in `BLOCKS`
+_NUMBERS: Final = {kind.name: kind.value for kind in gguf.GGMLQuantizationType}
+
+TYPES: Final[Any] = IntEnum("TYPES", _NUMBERS | {name: number for name, (number, _, _) in _NEWER.items()})  # type: ignore[misc]  # its members are not literals
+BLOCKS: Final[Mapping[int, tuple[int, int]]] = {
+    **gguf.GGML_QUANT_SIZES,
+    **{number: (values, size) for number, values, size in _NEWER.values()},
+}
+"""The values in a block of each type, and its bytes."""
