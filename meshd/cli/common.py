@@ -148,7 +148,8 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
         peers = own.get("/mesh/peers")
     others = [peer["http"] for peer in peers["peers"] if _is_fallback(peer)]
     me = peers["self"]
-    return Client([own_url, *others], key=key), me["model"] if others and me and me["digest"] else None
+    chats = me and me["digest"] and not any(each.get("task") for each in me.get("models", [])[:1])
+    return Client([own_url, *others], key=key), me["model"] if others and chats else None
 
 
 def _is_fallback(peer: Mapping[str, Any]) -> bool:

@@ -116,6 +116,7 @@ class EmbeddingService:
                 scopes.pop(call).cancel()
             for call in spread.assign(replicas, now):
                 self._hedged += any(batch == call[0] for batch, _ in scopes)
+                self._queued[call[1]] += call[0].tokens  # at once: the next request may choose before the call begins
                 scopes[call] = trio.CancelScope()
                 nursery.start_soon(self._call, request, call, scopes[call])
             request.error = self._overdue(request, replicas, now)
@@ -130,7 +131,10 @@ class EmbeddingService:
         fitting = [replica for replica in replicas if replica.longest >= request.longest]
         loads = {(m.node_id, m.advert.offer.loading) for m in members if self._offers(m) and m.advert.offer.loading}
         if loads - request.loads:
-            request.loads, request.moved_at = loads, now
+            request.loads, request.moved_at = (
+                request.loads | loads,
+                now,
+            )  # a load that fails again and again is no progress
         if fitting or loads or request.spread.calls:
             request.served_at = now
         if now - request.served_at > GAP_S:
@@ -142,7 +146,6 @@ class EmbeddingService:
 
     async def _call(self, request: _Request, call: Call, scope: trio.CancelScope) -> None:
         batch, node = call
-        self._queued[node] += batch.tokens
         try:
             with scope:
                 ask = PoolInputs(tuple(request.inputs[batch.start : batch.end]), request.tenant)

@@ -16,18 +16,18 @@ from typing import Final
 from meshd.inference.pooling import MAX_BATCH_INPUTS
 from meshd.vocabulary import NodeId
 
-BATCH_TOKENS: Final = 512
+BATCH_TOKENS: Final = 1024
 DEPTH: Final = 2  # batches of one request at a replica: the next is there when one ends
 HEDGE_S: Final = 0.5
 PAUSE_S: Final = 0.5  # for a replica after its call failed
-_PATIENCE: Final = 3.0  # times what the idle replica would need
+_PATIENCE: Final = 3.0  # times what the fastest replica would need for a batch and those before it
 _FEWEST_BATCHES: Final = 8  # so that a few texts spread too
 _SMALLEST_TOKENS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
 class PoolReplica:
-    """A replica that may get work. ``queued_tokens``: what this node's other requests have there."""
+    """A replica that may get work. ``queued_tokens``: what this node has sent there, for any request."""
 
     node: NodeId
     token_s: float
@@ -62,7 +62,7 @@ def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
 
 
 class Spread:
-    """One request. ``calls`` are those that run, each with its start; the caller ends a call that has left it."""
+    """One request. ``calls`` are those that run, each with its due time; the caller ends a call that has left it."""
 
     def __init__(self, lengths: Sequence[int]) -> None:
         self._waiting = deque(batches_of(lengths))
@@ -83,14 +83,15 @@ class Spread:
         for depth in range(DEPTH):
             for replica in ready:
                 if held[replica.node] == depth and (batch := self._next_for(replica, now, idle=not depth)):
-                    self.calls[batch, replica.node] = now
+                    usual_s = (replica.queued_tokens + batch.tokens) * min(each.token_s for each in ready)
+                    self.calls[batch, replica.node] = now + max(HEDGE_S, _PATIENCE * usual_s)
                     held[replica.node] += 1
                     started.append((batch, replica.node))
         return started
 
     def answered(self, batch: InputBatch) -> None:
         """A batch has its results, so all its calls end."""
-        self.calls = {call: began for call, began in self.calls.items() if call[0] != batch}
+        self.calls = {call: due for call, due in self.calls.items() if call[0] != batch}
 
     def failed(self, call: Call, now: float) -> None:
         """A call has failed, or its replica is gone."""
@@ -106,11 +107,6 @@ class Spread:
                 return batch
         if not idle:
             return None
-        newest = {batch: began for (batch, _), began in self.calls.items()}  # a later call overwrites an earlier one
-        overdue = (
-            batch
-            for batch, began in newest.items()
-            if batch.longest <= replica.longest
-            and now - began >= max(HEDGE_S, _PATIENCE * batch.tokens * replica.token_s)
-        )
-        return next(overdue, None)
+        newest = {batch: due for (batch, _), due in self.calls.items()}  # a later call overwrites an earlier one
+        since = now - _PATIENCE * replica.queued_tokens * replica.token_s  # where all are busy, waiting is no fault
+        return next((batch for batch, due in newest.items() if due <= since and batch.longest <= replica.longest), None)

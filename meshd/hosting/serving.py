@@ -361,5 +361,7 @@ def rooms_digest(directory: Directory, name: str | None = None) -> str:
         if offer.digest and (name is not None or not offer.private)
     ]
     base = find_model(stored_name(name), [stored_name(offer.model) for offer in offers]) if name is not None else None
+    if name is None:  # a chat model first, if there is one
+        offers = [offer for offer in offers if not offer.task] or offers
     held = [offer.digest for offer in offers if name is None or base == stored_name(offer.model)]
     return max(sorted(set(held)), key=held.count, default="")

@@ -1,7 +1,6 @@
 """The contract of an engine that holds an embedder (`models/gguf/embedder.py`). Pure.
 
-Such an engine keeps no state, and computes every input by itself. So a result does not depend on the batch around it, and a call
-may be repeated on any replica.
+Such an engine keeps no state, and never computes two calls together. So a call may be repeated on any replica.
 """
 
 from __future__ import annotations

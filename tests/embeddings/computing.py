@@ -21,7 +21,10 @@ def inputs_of(model, texts, query=None, limit=None, *, truncate=True):
 def computed(model, texts, query=None):
     embedder = LlamaEmbedder(model.path, model.embedder, threads=1)
     try:
-        return np.array([np.frombuffer(embedder.pool(x, probing=False), "<f4") for x in inputs_of(model, texts, query)])
+        inputs, results = inputs_of(model, texts, query), []
+        while len(results) < len(inputs):
+            results += embedder.pool(inputs[len(results) :], probing=False)
+        return np.array([np.frombuffer(result, "<f4") for result in results])
     finally:
         embedder.close()
 

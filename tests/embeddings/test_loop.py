@@ -12,11 +12,12 @@ def answers(*arrivals):
     """The inputs in the order of their computing, and what each call got."""
     order, got, waiting = [], {}, [list(arrivals)]
 
-    def pool(given, *, probing):
+    def pool(inputs, *, probing):
+        given = inputs[0]
         order.append(given.ids[:1].decode())
         if given.ids == b"!!!!":
             raise BadTensor("no such token")
-        return given.ids
+        return [given.ids]
 
     link = SimpleNamespace(
         take=lambda _s: waiting.pop() if waiting else [], reply=got.__setitem__, fail=got.__setitem__

@@ -135,7 +135,9 @@ def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path):
 
     def passes():
         embedder = LlamaEmbedder(model.path, model.embedder, threads=1)
-        rows = [b"".join(embedder.pool(x, probing=True) for x in probe_inputs(case.rows, COMPARED)) for case in cases]
+        rows = [
+            b"".join(embedder.pool([x], probing=True)[0] for x in probe_inputs(case.rows, COMPARED)) for case in cases
+        ]
         embedder.close()
         outcomes = [
             PromptOutcome(case.prompt, got, case.want, (0,) * COMPARED) for case, got in zip(cases, rows, strict=True)

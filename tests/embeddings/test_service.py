@@ -130,6 +130,19 @@ def test_one_text_is_computed_once():
     assert (results, sum(engine.inputs for engine in room.engines.values())) == (RIGHT[:1], 1)
 
 
+def test_requests_that_only_wait_for_each_other_are_seldom_computed_twice():
+    async def main():
+        async with trio.open_nursery() as nursery:
+            room = Room("ab", nursery)
+            async with trio.open_nursery() as requests:
+                for each in INPUTS[:200]:
+                    requests.start_soon(room.entry.pool, [each], "")
+            nursery.cancel_scope.cancel()
+        return room.entry.counters["batches_hedged"]
+
+    assert trio.run(main, clock=MockClock(autojump_threshold=0)) < 30
+
+
 FAULTS = st.sampled_from(["kill", "freeze", "dead", "hangs", "fails", "garbles"])
 
 

@@ -51,6 +51,7 @@ function deviceOf(peer, hive) {
 function modelsOf(peers, hive, listed) {
   const offers = peers.filter(isPresent).flatMap(offersOf);
   const names = new Set([hive.model, ...offers.map((offer) => offer.model), ...listed.map(({ name }) => name)].filter(Boolean));
+  for (const { model, task } of offers) if (task && model !== hive.model) names.delete(model); // it cannot chat
   return [...names].sort().map((name) => {
     const own = offers.filter((offer) => offer.model === name);
     const holders = own.filter((offer) => offer.layers).length;

@@ -3,7 +3,7 @@
 The library computes the layers and pools their rows. The head is a few small products, which numpy computes: the library has no
 dense layers for BERT, and no way to ask for the row before its own head, which a probe compares.
 
-Every input is a pass of its own. On a processor that is as fast as a batch, and its result then depends on nothing but its ids.
+Short inputs of one call share a pass of an encoder. Other calls never join it, so a repeated call gives the same bits.
 Single-threaded. Errors: ModelRefused, BadTensor, ContextLengthExceeded, EngineFailed.
 """
 
@@ -16,6 +16,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,6 +38,8 @@ from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter
 
 _USUAL_TOKENS: Final = 512  # a longer input gets a larger context, for a while
+_PACKED_TOKENS: Final = 256  # the library pads a pass's keys to a multiple of this
+_MOST_PACKED: Final = 32
 _TIMED_TOKENS: Final = 64
 _FLOAT_NOISE, _QUANTISED_NOISE = 0.012, 0.06  # how far two honest devices may differ; a probe allows 2.5 times that
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
@@ -88,6 +91,7 @@ class LlamaEmbedder:
         if (table := self._outside.get(_RELATIVE_BIAS)) is not None:
             self._bias = RelativeBias(table, self._model.width // table.shape[1], self._stored.num_layers)
         self._in_pieces = name not in ENCODERS and own.get("attention.causal", True) and spec.pooling == "last"
+        self._most_packed = _MOST_PACKED if name in ENCODERS and self._bias is None else 1
         self._context: _PoolingContext | None = None
 
     def loaded(self) -> messages.Loaded:
@@ -96,7 +100,7 @@ class LlamaEmbedder:
         tokens = min(_TIMED_TOKENS, self._spec.context)
         for _ in range(2):  # the first pass makes the context
             began = time.perf_counter()
-            self.pool(TokenInput(bytes(4 * tokens)), probing=False)
+            self.pool([TokenInput(bytes(4 * tokens))], probing=False)
         layer_ms = (time.perf_counter() - began) * 1e3 / stored.num_layers / tokens
         return messages.Loaded(
             dtype=stored.dtype,
@@ -131,19 +135,21 @@ class LlamaEmbedder:
         self._close_context()
         self._model.close()
 
-    def pool(self, given: TokenInput, *, probing: bool) -> bytes:
-        ids = np.frombuffer(given.ids, "<i4")
+    def pool(self, inputs: Sequence[TokenInput], *, probing: bool) -> list[bytes]:
+        shared = takewhile(lambda tokens: tokens <= _PACKED_TOKENS, accumulate(each.tokens for each in inputs))
+        count = 1 if probing else min(max(len(list(shared)), 1), self._most_packed)
+        texts = [np.frombuffer(each.ids, "<i4") for each in inputs[:count]]
+        ids, hidden = np.concatenate(texts), self._stored.hidden_size
         if not 0 <= ids.min() <= ids.max() < self._stored.vocab_size:
             raise BadTensor(f"a token id outside 0..{self._stored.vocab_size - 1}")
-        if len(ids) > self._longest:
-            raise ContextLengthExceeded(f"an input has {len(ids)} tokens, and this replica holds {self._longest}")
-        rows = self._pairs.rows(ids, given.second) if self._pairs and given.second else None
-        row = self._context_for(len(ids)).run(ids.tolist(), rows, self._threads, self._width)
-        hidden = self._stored.hidden_size
-        row = np.pad(row, (0, hidden))[:hidden] if probing else self._head(row)
-        if not np.isfinite(row).all():
-            raise EngineFailed(f"the model's result for an input of {len(ids)} tokens is not finite")
-        return bytes(row.astype("<f4").tobytes())
+        if (longest := max(map(len, texts))) > self._longest:
+            raise ContextLengthExceeded(f"an input has {longest} tokens, and this replica holds {self._longest}")
+        rows = self._pairs.rows(ids, inputs[:count]) if self._pairs else None
+        pooled = self._context_for(len(ids)).run([text.tolist() for text in texts], rows, self._threads, self._width)
+        results = [np.pad(row, (0, hidden))[:hidden] if probing else self._head(row) for row in pooled]
+        if not np.isfinite(results).all():
+            raise EngineFailed(f"the model's result for an input of {longest} tokens is not finite")
+        return [result.astype("<f4").tobytes() for result in results]
 
     def _head(self, row: Array) -> Array:
         for name, step in self._spec.head:
@@ -162,7 +168,7 @@ class LlamaEmbedder:
             self._close_context()
             size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
             at_once = _USUAL_TOKENS if self._in_pieces else size
-            self._context = _PoolingContext(self._model, self._spec, size, at_once, self._bias)
+            self._context = _PoolingContext(self._model, self._spec, size, at_once, self._most_packed, bias=self._bias)
         return self._context
 
     def _close_context(self) -> None:
@@ -176,19 +182,22 @@ def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder:
     stored, embedder = read_manifest(folder).spec, LlamaEmbedder(folder, spec, threads=device.cores())
     for number, prompt in enumerate(prompts):
         inputs = probe_inputs(np.array(prompt, "<i4").tobytes(), len(prompt))
-        writer.residual(number, stored.num_layers, b"".join(embedder.pool(each, probing=True) for each in inputs))
+        writer.residual(number, stored.num_layers, b"".join(embedder.pool([each], probing=True)[0] for each in inputs))
     noise = _FLOAT_NOISE if stored.dtype in ("F32", "F16") else _QUANTISED_NOISE
     writer.noise([noise / math.sqrt(stored.num_layers)] * stored.num_layers, [noise] * stored.num_layers)
     embedder.close()
 
 
 class _PoolingContext:
-    """A context of the library for one sequence of up to ``tokens``, which it reads ``at_once`` at a time."""
+    """A context of the library for ``sequences`` of up to ``tokens`` together, which it reads ``at_once`` at a time."""
 
-    def __init__(self, model: Model, spec: EmbedderSpec, tokens: int, at_once: int, bias: RelativeBias | None) -> None:
+    def __init__(
+        self, model: Model, spec: EmbedderSpec, tokens: int, at_once: int, sequences: int, *, bias: RelativeBias | None
+    ) -> None:
         self.tokens, self._at_once, self._bias = tokens, at_once, bias
         options = lib.llama_context_default_params()
-        options.n_ctx, options.n_batch, options.n_ubatch, options.n_seq_max = tokens, at_once, at_once, 1
+        options.n_ctx, options.n_batch, options.n_ubatch = tokens, at_once, at_once
+        options.n_seq_max, options.kv_unified = sequences, True
         options.embeddings, options.pooling_type = True, POOLING_TYPES[spec.pooling]
         if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library._flash_attention`
             options.flash_attn_type = 0
@@ -200,35 +209,36 @@ class _PoolingContext:
         self._memory = lib.llama_get_memory(self._handle)  # an encoder has none
         self._batch = lib.llama_batch_ext_init(self._handle)
 
-    def run(self, ids: Sequence[int], rows: Array | None, threads: int, width: int) -> Array:
-        """The pooled row of ``ids``. ``rows`` stand in for their entries in the token table."""
+    def run(self, texts: Sequence[Sequence[int]], rows: Array | None, threads: int, width: int) -> list[Array]:
+        """The pooled row of each text. ``rows`` stand in for the entries of all their ids in the token table."""
         lib.llama_set_n_threads(self._handle, threads, threads)
         if self._memory:
             lib.llama_memory_clear(self._memory, False)
+        tokens = [(sequence, *each) for sequence, ids in enumerate(texts) for each in enumerate(ids)]
         if self._bias is not None:
-            self._bias.begin(len(ids))
-        for start in range(0, len(ids), self._at_once):
-            self._process(ids, rows, range(start, min(start + self._at_once, len(ids))))
-        pooled = lib.llama_get_embeddings_seq(self._handle, 0)
-        if not pooled:
+            self._bias.begin(len(tokens))
+        for start in range(0, len(tokens), self._at_once):
+            self._process(tokens[start : start + self._at_once], None if rows is None else rows[start:])
+        pooled = [lib.llama_get_embeddings_seq(self._handle, sequence) for sequence in range(len(texts))]
+        if not all(pooled):
             raise EngineFailed("llama.cpp did not pool the rows of this model")
         if self._bias is not None:
             self._bias.finish()
-        return np.ctypeslib.as_array(pooled, (width,)).copy()
+        return [np.ctypeslib.as_array(row, (width,)).copy() for row in pooled]
 
-    def _process(self, ids: Sequence[int], rows: Array | None, positions: range) -> None:
+    def _process(self, tokens: Sequence[tuple[int, int, int]], rows: Array | None) -> None:
         batch = self._batch
         lib.llama_batch_ext_clear(batch)
-        for position in positions:
+        for at, (sequence, position, token) in enumerate(tokens):
             if rows is None:
-                entry = lib.llama_batch_ext_add_token(batch, 0, ids[position])
+                entry = lib.llama_batch_ext_add_token(batch, sequence, token)
             else:
-                row = lib.llama_embd(rows[position].ctypes.data_as(_FLOATS), 1, rows.shape[1])
-                entry = lib.llama_batch_ext_add_embd(batch, 0, row)
+                row = lib.llama_embd(rows[at].ctypes.data_as(_FLOATS), 1, rows.shape[1])
+                entry = lib.llama_batch_ext_add_embd(batch, sequence, row)
             lib.llama_batch_ext_set_pos(batch, entry, ctypes.c_int32(position))
             lib.llama_batch_ext_set_output_embd(batch, entry, True)
         if code := lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch):
-            raise EngineFailed(f"llama.cpp did not compute an input of {len(ids)} tokens ({code})")
+            raise EngineFailed(f"llama.cpp did not compute a pass of {len(tokens)} tokens ({code})")
 
     def close(self) -> None:
         lib.llama_batch_ext_free(self._batch)
@@ -244,9 +254,10 @@ class _TypedTable:
         self._table: Array = np.asarray(np.memmap(table.place[0], np.uint8, "r", table.place[1], shape))
         self._kind, self._difference = table.kind, types[1] - types[0]
 
-    def rows(self, ids: Array, second: int) -> Array:
+    def rows(self, ids: Array, inputs: Sequence[TokenInput]) -> Array:
         rows = widen(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1)
-        rows[second:] += self._difference
+        for each, end in zip(inputs, accumulate(each.tokens for each in inputs), strict=True):
+            rows[end - each.tokens + (each.second or each.tokens) : end] += self._difference
         return rows
 
 

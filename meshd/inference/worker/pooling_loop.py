@@ -1,7 +1,7 @@
-"""The main loop of a worker that holds an embedder: one input a turn.
+"""The main loop of a worker that holds an embedder: one pass a turn.
 
 Tenants take turns, and so do the calls of one tenant. So a question waits for a few texts of somebody's library, not for all of
-it. Invariants: every call gets exactly one answer, and a withdrawn one is dropped before the next input.
+it. Invariants: every call gets exactly one answer, and a withdrawn one is dropped before the next pass.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, runtime_checkable
 
@@ -26,8 +27,10 @@ _REST_TURNS: Final = 40
 class Embedder(Protocol):
     """A loaded embedder, as its loop needs it."""
 
-    def pool(self, given: TokenInput, *, probing: bool) -> bytes:
-        """See `PoolInputs`. Raises BadTensor, ContextLengthExceeded."""
+    def pool(self, inputs: Sequence[TokenInput], *, probing: bool) -> list[bytes]:
+        """The results of as many of the first ``inputs`` as fit one pass; see `PoolInputs`.
+
+        Raises BadTensor, ContextLengthExceeded."""
         ...
 
     def hold(self, kv_bytes: int) -> int:
@@ -57,7 +60,7 @@ class PoolingLoop:
         self._idle_turns = 0
 
     def turn(self) -> None:
-        """Take what arrived, and compute one input. Raises EOFError when the daemon is gone."""
+        """Take what arrived, and compute one pass. Raises EOFError when the daemon is gone."""
         for arrival in self._link.take(0.0 if self._lines else _IDLE_TURN_S):
             if isinstance(arrival, Withdrawn):
                 self._withdraw(arrival.number)
@@ -95,13 +98,14 @@ class PoolingLoop:
         tenant = next(iter(self._lines))
         line = self._lines.pop(tenant)
         call = line.popleft()
-        given = call.ask.inputs[len(call.results)]
+        given = call.ask.inputs[len(call.results) :]
         try:
-            call.results.append(self._embedder.pool(given, probing=call.ask.probing))
+            results = self._embedder.pool(given, probing=call.ask.probing)
         except Exception as error:  # noqa: BLE001  # whatever one call does, the others go on
             self._fail(call.number, error)
         else:
-            self._vitals.rows += given.tokens
+            call.results += results
+            self._vitals.rows += sum(each.tokens for each in given[: len(results)])
             if len(call.results) < len(call.ask.inputs):
                 line.append(call)
             else:
