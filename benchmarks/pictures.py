@@ -2,7 +2,9 @@
 
 ``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. ``PICTURES_MODEL`` is a GGUF with one ``mmproj`` file beside it.
 SmolVLM cuts a picture into up to 17 tiles of seconds each. ``PICTURES_EDGE`` (512) is the size to which both programs scale a
-picture, which gives two tiles; the model's own is 2048. ``PICTURES_PARTS`` (tokens,files), ``PICTURES_COUNT`` (10).
+picture, which gives two tiles; the model's own is 2048. ``PICTURES_PARTS`` (tokens,files), ``PICTURES_NUMBERS`` (0 to 9).
+
+Where the tokens part, a second server with smaller batches shows what rounding alone does to the server's own answer.
 """
 
 import os
@@ -10,7 +12,8 @@ import shutil
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from functools import partial
+from itertools import pairwise, takewhile
 from pathlib import Path
 
 import gguf
@@ -24,7 +27,7 @@ from tests.rooms import streamed
 from tests.vision.tiny import bomb, noise, part, saved
 
 EDGE = int(os.environ.get("PICTURES_EDGE", "512"))
-COUNT = int(os.environ.get("PICTURES_COUNT", "10"))
+NUMBERS = [int(number) for number in os.environ.get("PICTURES_NUMBERS", "0,1,2,3,4,5,6,7,8,9").split(",")]
 PARTS = os.environ.get("PICTURES_PARTS", "tokens,files").split(",")
 TOKENS = 24
 COLOURS = ("red", "blue", "green", "orange", "purple")
@@ -47,10 +50,9 @@ def run():
             if "files" in PARTS:
                 _files(room, row)
             if "tokens" in PARTS:
-                with _llama_server.llama_server(
-                    file, "--mmproj", projector, "-t", "1", "-c", "4096", "-fa", "on"
-                ) as url:
-                    _tokens(room, url, row)
+                server = partial(_llama_server.llama_server, file, "--mmproj", projector, "-t", "1", "-c", "4096")
+                with server("-fa", "on") as url, server("-fa", "on", "-ub", "16") as control:
+                    _tokens(room, url, control, row)
 
 
 def _scaled(source, folder):
@@ -89,9 +91,20 @@ def _encoded(room):
     return sum(event["ev"] == "picture" for node in room.nodes.values() for event in node.events())
 
 
-def _tokens(room, server, row):
+def _steps(answer):
+    return answer["choices"][0]["logprobs"]["content"]
+
+
+def _drift(steps, others):
+    """The largest difference of a log probability between two answers, and where their tokens part."""
+    same = list(takewhile(lambda pair: pair[0]["id"] == pair[1]["id"], zip(steps, others, strict=False)))
+    most = max((abs(one["logprob"] - other["logprob"]) for one, other in same), default=0.0)
+    return {"most": round(most, 4), "parts_at": len(same) if len(same) < len(steps) else None}
+
+
+def _tokens(room, server, control, row):
     with room.client("whole", timeout_s=600) as client:
-        for number in range(COUNT):
+        for number in NUMBERS:
             messages = _question(saved(drawn(number)))
             with ThreadPoolExecutor(1) as pool:
                 asked = pool.submit(_chat, server, messages, logprobs=True, top_logprobs=2)
@@ -100,7 +113,7 @@ def _tokens(room, server, row):
                     for name, route in ROUTES.items()
                 }
             theirs = asked.result().json()
-            steps, whole = theirs["choices"][0]["logprobs"]["content"], ours["whole"]
+            steps, whole = _steps(theirs), ours["whole"]
             other = (
                 at for at, (step, token) in enumerate(zip(steps, whole.tokens, strict=False)) if step["id"] != token
             )
@@ -112,6 +125,9 @@ def _tokens(room, server, row):
                 stages_equal_whole=ours["stages"].tokens == whole.tokens,
                 parts_at=parts_at,
                 margin=None if parts_at is None else best[0] - best[1],  # of the server's two likeliest tokens there
+                server_drift=None
+                if parts_at is None
+                else _drift(steps, _steps(_chat(control, messages, logprobs=True, top_logprobs=2).json())),
                 text=whole.text,
             )
         before, later = (
