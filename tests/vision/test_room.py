@@ -6,6 +6,7 @@ import json
 import gguf
 import httpx
 import pytest
+from PIL import Image
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
@@ -78,6 +79,18 @@ def test_a_bad_file_is_refused_by_any_entry_and_the_model_shows_that_it_sees(roo
         assert refused.status_code == 400
         assert refused.json()["error"].startswith("images[0]: the picture has 100000 x 100000 pixels")
     assert "vision" in httpx.post(f"{room.nodes['c'].url}/api/show", json={"model": "tiny"}).json()["capabilities"]
+
+
+@pytest.mark.soak
+def test_a_photo_of_48_megapixels_is_answered_by_way_of_another_node(room):
+    photo = saved(Image.effect_noise((8000, 6000), 20), "JPEG", quality=80)
+    assert len(photo) > 16 << 20
+    body = {"model": "tiny", "prompt": "?", "images": [base64.b64encode(photo).decode()], "stream": False}
+    answer = httpx.post(
+        f"{room.nodes['entry'].url}/api/generate", json=body | {"options": {"num_predict": 2}}, timeout=PATIENCE_S
+    )
+    assert answer.status_code == 200, answer.text
+    assert answer.json()["prompt_eval_count"] > 100
 
 
 def test_deaths_change_no_token_and_encode_nothing(room):
