@@ -98,13 +98,11 @@ def _compare(recorder: Recorder, one: LocalRoom, two: LocalRoom, temperature: fl
             raise RuntimeError(f"{question!r}: guesses changed the answer")
         rates[name].append(plain["timings"]["tokens_per_s"])
         rates[kind].append(guessed["timings"]["tokens_per_s"])
-        stages_ms = [[hop["compute_ms"] for hop in answer["route"]] for answer in (plain, guessed)]
         recorder.row(
             question=question[:24],
             **{name: rates[name][-1]},
             guessed=rates[kind][-1],
             **guessed["drafts"],
-            stages_ms=stages_ms,
         )
     medians = {name: statistics.median(found) for name, found in rates.items()}
     for kind in sorted({kind for kind, _ in questions}):

@@ -1,7 +1,7 @@
 """Drafts from a small model with the same vocabulary, which runs as an `Engine` of its own at the entry.
 
 It draws with the request's own sampling. The noise of a draw depends only on seed, position and id, so the small model mostly
-draws what the large one will, at any temperature. It computes only what `pipeline.py` asks for, and whatever goes wrong with it
+draws what the large one will, at any temperature. It guesses only what `pipeline.py` asks for, and whatever goes wrong with it
 costs nothing but guesses.
 """
 
@@ -26,6 +26,7 @@ from meshd.inference.supervisor import compute
 from meshd.vocabulary import SessionId
 
 OVERDUE_S: Final = 1.0  # while a run takes longer, because it reads a prompt or is stuck, other sources guess
+_FEW_TOKENS: Final = 4  # such an answer is over before guesses could help
 _CALL_S: Final = 0.0003  # a round trip to the worker
 _USUAL: Final = 0.7  # the share of right guesses that is assumed
 _USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
@@ -49,12 +50,18 @@ class DraftModel:
     ) -> None:
         self.engine, self.nursery, self.vocab_size, self.token_of = engine, nursery, vocab_size, token_of
         self.closed = False
+        self.in_demand = False  # the last answer asked for its guesses
         self.guess_s = _CALL_S + engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0
         self.tried = self.right = 0  # since it was loaded
         self._lately_tried = self._lately_right = 0.0
 
-    def __call__(self, request: GenerationRequest, wake: Wake) -> Drafts:
-        return ModelDrafts(self, request, wake)
+    def __call__(self, request: GenerationRequest, wake: Wake) -> Drafts | None:
+        if request.max_tokens - len(request.forced) <= _FEW_TOKENS:
+            return None
+        drafts = ModelDrafts(self, request, wake)
+        if self.in_demand:  # it reads the prompt while the stages do
+            drafts.want(len(request.prompt) + len(request.forced) + 1)
+        return drafts
 
     @property
     def chance(self) -> float:
@@ -91,7 +98,7 @@ class ModelDrafts:
         self._more = trio.Event()
         self._task: trio.CancelScope | None = None
         self._run, self._run_end, self._overdue_at = trio.CancelScope(), 0, math.inf
-        self._failed = False
+        self._asked = self._failed = False
 
     @property
     def guess_s(self) -> float:
@@ -104,16 +111,22 @@ class ModelDrafts:
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
         self._follow(ids, ahead)
+        self._asked = True
         if len(self._tail) >= len(ahead) + most:
             return tuple(self._tail[len(ahead) : len(ahead) + most])
-        self._wanted = len(ids) + len(ahead) + most
+        self.want(len(ids) + len(ahead) + most)
+        return ()
+
+    def want(self, length: int) -> None:
+        """Have the line continued to that length."""
+        self._wanted = length
         self._more.set()
         if self._task is None:
             self._task = trio.CancelScope()
             self._model.nursery.start_soon(self._work, self._task)
-        return ()
 
     def close(self) -> None:
+        self._model.in_demand = self._asked
         if self._task is not None:
             self._task.cancel()
 

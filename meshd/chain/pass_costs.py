@@ -26,7 +26,8 @@ _DEAR_ROW: Final = 0.8  # at this share, text that surely repeats is still guess
 _STEP_S: Final = 0.0005  # what the daemons need for a step
 _SUREST: Final = 0.98
 _NEWEST: Final = 0.2
-_FORGIVEN: Final = 0.02  # of a slowdown, with every pass that runs alone
+_NEWEST_OVERLAPPED: Final = 0.1  # a few late passes must not end the guessing
+_FORGIVEN: Final = 0.04  # of a slowdown, with every pass that runs alone
 
 
 class GuessPlan(NamedTuple):
@@ -56,6 +57,10 @@ class _StageTimes:
 
     total_s: float
     slowest_s: float
+
+    def scale(self, factor: float) -> None:
+        self.total_s *= factor
+        self.slowest_s *= factor
 
     def approach(self, other: _StageTimes, weight: float) -> None:
         self.total_s += weight * (other.total_s - self.total_s)
@@ -96,12 +101,15 @@ class PassCosts:
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
             self._alone = times  # an answer's first row also pays for a new graph
         elif not overlapped:
+            before_s = self._alone.total_s
             self._alone.approach(times, _NEWEST)
             if self._overlapped is not None:
+                if self._alone.total_s < before_s:  # another program has left the devices, which helps all passes
+                    self._overlapped.scale(self._alone.total_s / before_s)
                 self._overlapped.approach(self._alone, _FORGIVEN)
         else:
             self._overlapped = self._overlapped or _StageTimes(self._alone.total_s, self._alone.slowest_s)
-            self._overlapped.approach(times, _NEWEST)
+            self._overlapped.approach(times, _NEWEST_OVERLAPPED)
 
     def best(self, chance: float, guess_s: float, *, pipelines: bool) -> GuessPlan:
         """The fastest use of guesses that are right with ``chance`` and take ``guess_s`` each. Without ``pipelines``, the depth

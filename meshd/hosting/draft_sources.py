@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -17,6 +18,7 @@ from meshd.chain.drafts import Drafts, DraftSource, Wake, prompt_lookup
 from meshd.chain.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.config import Config
+from meshd.directory import Roster
 from meshd.errors import DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused
 from meshd.hosting import model
 from meshd.hosting.load_stage import log_worker_line
@@ -26,6 +28,7 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.kv_budget import kv_bytes_for
+from meshd.models.catalog import ListedModel, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.store import LocalModel, ModelStore
@@ -36,6 +39,7 @@ log = logging.getLogger(__name__)
 CONTEXT: Final = 8192  # of the small model at most; its state for more would outweigh the model itself
 KEPT_S: Final = 300.0  # after the last request, on a node without layers
 LOOK_S: Final = 0.5
+STORE_LOOK_S: Final = 3.0
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 120.0
 _PADDING: Final = 128  # models of one family pad their vocabulary differently
@@ -46,9 +50,9 @@ _JUDGED: Final = 50
 class DraftService:
     """``sources`` is the table that the entry asks. Run it in a nursery."""
 
-    def __init__(self, config: Config, served: ServedModel, memory: NodeMemory) -> None:
+    def __init__(self, config: Config, roster: Roster, served: ServedModel, memory: NodeMemory) -> None:
         self.sources: Sequence[DraftSource] = () if config.draft == "off" else (self._small_model, prompt_lookup)
-        self._config, self._served, self._memory = config, served, memory
+        self._config, self._roster, self._served, self._memory = config, roster, served, memory
         self._name = config.draft
         self._loaded: DraftModel | None = None
         self._asked_at = trio.current_time()
@@ -65,9 +69,13 @@ class DraftService:
 
     async def run(self, serving: ServingService) -> None:
         """Keep the small model loaded while it is of use, until cancelled."""
-        if self._name in ("auto", "off"):
+        if self._name == "off":
             return
         large = await serving.found()
+        if self._name == "auto":
+            if (sibling := sibling_of(large.spec.name)) is None:
+                return
+            self._name = await self._await_sibling(sibling, large, serving)
         while True:
             while not self._wanted or self._served.stage.loading is not None:
                 await trio.sleep(LOOK_S)
@@ -81,6 +89,17 @@ class DraftService:
                 nursery.cancel_scope.cancel()
             await trio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+
+    async def _await_sibling(self, sibling: ListedModel, large: LocalModel, serving: ServingService) -> str:
+        """The name of the sibling's GGUF, once that is stored and can pay. On one processor, nothing is idle."""
+        store = ModelStore(self._config.store)
+        while True:
+            if serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1:
+                with suppress(MeshdError):  # a store that cannot be read is the served model's to report
+                    for name in filter(sibling.is_in, store.names()):
+                        if (found := store.find(name)) is not None and found.quantisation:
+                            return name
+            await trio.sleep(STORE_LOOK_S)
 
     @property
     def _wanted(self) -> bool:
@@ -105,7 +124,12 @@ class DraftService:
             raise _no_room(size_bytes)
         with self._memory.lent(size_bytes):
             options = WorkerOptions(
-                dtype=spec.dtype, threads=self._config.threads or 0, deterministic=False, kv_bytes=kv_bytes, gpu=gpu
+                dtype=spec.dtype,
+                threads=self._config.threads or 0,
+                deterministic=False,
+                kv_bytes=kv_bytes,
+                gpu=gpu,
+                background=True,
             )
             engine = await WorkerEngine.spawn(
                 nursery, small.folder, spec, spec.whole, generation=0, log=log_worker_line, options=options
@@ -114,7 +138,7 @@ class DraftService:
 
     async def _find(self) -> LocalModel:
         config, store = replace(self._config, model=self._name, dtype="auto"), ModelStore(self._config.store)
-        if (found := model.named(config, store)) is None and not config.offline:
+        if (found := model.named(config, store)) is None and not config.offline and config.draft != "auto":
             self._trouble = "it is being fetched"
             await model.fetch(self._name, config, log.info)
             found = model.named(config, store)

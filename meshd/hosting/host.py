@@ -77,7 +77,7 @@ class ModelHost:
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
-        self.drafts = DraftService(config, served, memory)
+        self.drafts = DraftService(config, self.roster, served, memory)
         self.chain = ChainService(
             *common,
             served=served,

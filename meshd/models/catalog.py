@@ -11,6 +11,7 @@ from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
+_DRAFT_SHARE: Final = 0.2  # a larger draft model costs more time than its guesses save
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,10 @@ class ListedModel:
     gguf_mb: int
     note: str
     published: bool = True
+
+    def is_in(self, name: str) -> bool:
+        """Whether a stored name, of any maker or quantisation, is one of this model."""
+        return self.repository.partition("/")[2].lower() in name.lower()
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
         """The names of the makers' GGUF, if there is one, and of one that meshd made."""
@@ -73,6 +78,15 @@ def name_to_pull(name: str) -> str:
 def sizes_of(given: str) -> list[str]:
     """The short names of the family that ``given`` begins with, such as ``qwen3``."""
     return [row.name for row in CATALOG if family_of(row.name) == family_of(given)]
+
+
+def sibling_of(name: str) -> ListedModel | None:
+    """The small model of the same family that can guess the tokens of the stored model ``name``."""
+    large = listed(name) or next((row for row in CATALOG if row.is_in(name)), None)
+    if large is None:
+        return None
+    small = next(row for row in CATALOG if family_of(row.name) == family_of(large.name))
+    return small if small.checkpoint_mb <= _DRAFT_SHARE * large.checkpoint_mb else None
 
 
 def family_of(given: str) -> str:

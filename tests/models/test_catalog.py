@@ -11,7 +11,7 @@ from meshd.cli.choices import size_text
 from meshd.errors import DoesNotFit, LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.backup import BACKUP_FILE
-from meshd.models.catalog import BUILT_IN, CATALOG
+from meshd.models.catalog import BUILT_IN, CATALOG, sibling_of
 from meshd.models.manifest import write_manifest
 from meshd.models.names import find_model
 from meshd.models.pull import pull
@@ -147,3 +147,19 @@ def test_local_files_are_copied_again_only_after_a_change(tmp_path, store):
     assert [copies(), copies()] == [True, False]
     pull(str(write_model(tmp_path / "other" / "m")), store)
     assert copies()
+
+
+@pytest.mark.parametrize(
+    ("name", "sibling"),
+    [
+        ("HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF:Q4_K_M", "smollm2-135m"),
+        ("unsloth/Qwen3-30B-A3B-Instruct-2507-GGUF:Q8_0", "qwen3-0.6b"),
+        ("Qwen3-4B-Q4_K_M", "qwen3-0.6b"),
+        ("Qwen/Qwen3-1.7B", None),
+        ("Qwen/Qwen3-Embedding-4B", None),
+        ("smollm2-135m", None),
+        ("hash:30", None),
+    ],
+)
+def test_only_a_much_smaller_model_of_the_family_is_a_sibling(name, sibling):
+    assert getattr(sibling_of(name), "name", None) == sibling

@@ -83,6 +83,7 @@ class WorkerOptions:
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
     gpu: str = ""  # its name in the engine's library; "": the CPU
+    background: bool = False  # see `WorkerConfig`
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -111,6 +112,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         prefix_ttl_s=options.prefix_ttl_s,
         cuts=options.cuts,
         gpu=options.gpu,
+        background=options.background,
     )
 
 

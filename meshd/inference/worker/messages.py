@@ -41,6 +41,7 @@ class WorkerConfig(Packed, frozen=True):
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
     gpu: str = ""  # its name in the engine's library; "": the CPU
+    background: bool = False  # it computes only on cores that other workers leave free
 
 
 class Loaded(Packed, frozen=True):

@@ -31,6 +31,7 @@ Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messa
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
+_BACKGROUND_NICE = 19
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
@@ -54,7 +55,7 @@ def serve(arguments: list[str], load: Load) -> int:
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
-        system.lower_priority(_NICE)
+        system.lower_priority(_BACKGROUND_NICE if config.background else _NICE)
         link.reply(call.number, loaded.message())
         threads = first.threads
         while True:  # until the daemon is gone

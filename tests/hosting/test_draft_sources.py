@@ -18,6 +18,27 @@ pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 ASK = {"tokens": list(range(3, 40)), "max_tokens": 200, "temperature": 0.7, "seed": 5}
 
 
+def engines_of(room, name):
+    """The processes of a node's engines, in the order of their start."""
+    workers = children(room.nodes[name].process.pid)
+    return [pid for pid in workers if b"llama_engine" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+
+
+def test_a_stored_sibling_guesses_without_any_setting(tmp_path):
+    store = pulled(tiny_gguf(tmp_path / "SmolLM2-135M-Instruct-Q8_0.gguf", "llama", layers=2))
+    pulled(tiny_gguf(tmp_path / "SmolLM2-1.7B-Instruct-Q8_0.gguf", "llama", layers=8))
+    with LocalRoom("SmolLM2-1.7B-Instruct-Q8_0", store=store, common=["--threads", "1", "--offline"]) as room:
+        room.add("n1", "--layers", "0..4")
+        room.add("n2", "--layers", "4..8", "--draft", "off")
+        room.wait(nodes=2, timeout_s=PATIENCE_S)
+        with room.client("n1") as guessing, room.client("n2") as plain:
+            want = plain.post("/chain", ASK)
+            assert want["drafts"]["proposed"] == 0
+            until(lambda: len(engines_of(room, "n1")) == 2, "the sibling is loaded")
+            assert guessing.post("/chain", ASK)["tokens"] == want["tokens"]
+            assert "draft" not in str(guessing.get("/status")["warnings"])
+
+
 def test_a_draft_model_is_loaded_again_after_its_death_and_a_missing_one_is_a_warning(tmp_path):
     store = pulled(tiny_gguf(tmp_path / "tiny.gguf", "llama", layers=8))
     with LocalRoom("tiny", store=store, common=["--threads", "1", "--capacity-mb", "400", "--offline"]) as room:
@@ -35,9 +56,9 @@ def test_a_draft_model_is_loaded_again_after_its_death_and_a_missing_one_is_a_wa
                 return answer["drafts"]["source"] == "model" and answer["drafts"]["accepted"] > 0
 
             until(guessed, "the draft model guesses")
-            workers = children(room.nodes["n2"].process.pid)
-            engines = [pid for pid in workers if b"llama_engine" in Path(f"/proc/{pid}/cmdline").read_bytes()]
-            os.kill(engines[-1], signal.SIGKILL)
+            _, draft = engines_of(room, "n2")
+            assert os.getpriority(os.PRIO_PROCESS, draft) == 19
+            os.kill(draft, signal.SIGKILL)
             assert guessing.post("/chain", ASK)["tokens"] == want["tokens"]
             until(lambda: "draft model tiny: its process has ended" in room.nodes["n2"].log.read_text(), "n2 notices")
             until(guessed, "it guesses again")
