@@ -299,7 +299,8 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
-            if not one.reading:  # else the engine exports only one piece for each chunk, and the copy must keep up
+            # While it reads, the engine exports only one piece for each chunk. And a snapshot waits for all positions.
+            if not (one.reading or engine.info.snapshot_bytes):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             await self._send_piece(one, standby, feed, made.piece, made.end)
