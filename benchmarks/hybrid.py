@@ -2,35 +2,44 @@
 
 The model has random weights and the state of Qwen3.6-35B-A3B: 40 layers, of which 30 are recurrent, with 63 MB in all. Its layers
 are narrow, so a token is much quicker than the real model's, and copies weigh more. It runs whole and in two stages, with two
-replicas and one thread each. The reference is a room with ``--no-copies`` and no prefix cache. All tokens must be equal.
+replicas and one thread each. The reference for copies is the same answer while the standbys are dead. All tokens must be equal.
 
-``HYBRID_CONTEXTS``, ``HYBRID_LAYOUTS`` and ``HYBRID_TOKENS`` (of an answer) choose what runs.
+``HYBRID_PARTS`` (whole,stages,slow,server), ``HYBRID_CONTEXTS`` and ``HYBRID_TOKENS`` (of an answer) choose what runs. The part
+``slow`` limits the rate of copies, and ``server`` runs the ``llama-server`` in ``LLAMA_BIN``.
 """
 
 import os
+import random
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
 from contextlib import contextmanager
-from pathlib import Path
+from functools import partial
+from itertools import pairwise
 
 import gguf
 import numpy as np
 
-from benchmarks import Recorder, _clients
-from benchmarks.hop_cost import new_mesh_key
+from benchmarks import Recorder, _llama_server
+from benchmarks._gguf_file import pulled
+from benchmarks.gguf import FOLDER
+from benchmarks.server import Chat, chat
 from meshd.cli.local_room import LocalRoom
-from meshd.identity import mesh_key
 
 CONTEXTS = [int(text) for text in os.environ.get("HYBRID_CONTEXTS", "600,4000").split(",")]
-TOKENS = int(os.environ.get("HYBRID_TOKENS", "300"))
+TOKENS = int(os.environ.get("HYBRID_TOKENS", "240"))
+PARTS = os.environ.get("HYBRID_PARTS", "whole,stages,slow" + ",server" * bool(_llama_server.FOLDER)).split(",")
+SLOW_MBIT = "200"
+LETTERS = "abcdefgijklmnopqrstuvwxyz"  # no two of them are one token, so an answer's text gives its tokens again
 LAYOUTS = {"whole": ["0..40"], "stages": ["0..20", "20..40"]}
 LAYERS, HIDDEN, HEAD, HEADS, GROUPS = 40, 256, 128, 32, 16
 INNER, MIXED = HEADS * HEAD, (HEADS + 2 * GROUPS) * HEAD
 PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
-VOCABULARY = ["<s>", "</s>", *map(chr, PRINTABLE), *(chr(256 + n) for n in range(256 - len(PRINTABLE))), "he"]
+VOCABULARY = ["<|im_start|>", "<|im_end|>", *map(chr, PRINTABLE)]
+VOCABULARY += [*(chr(256 + n) for n in range(256 - len(PRINTABLE))), "he"]
+TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
 COMMON = {"attn_norm": (HIDDEN,), "post_attention_norm": (HIDDEN,)}
 COMMON |= dict.fromkeys(("ffn_gate", "ffn_up", "ffn_down"), (HIDDEN, HIDDEN))
 ATTENTION = {"attn_q": (8 * HEAD, HIDDEN), "attn_k": (4 * HEAD, HIDDEN), "attn_v": (4 * HEAD, HIDDEN)}
@@ -46,7 +55,7 @@ def write_hybrid(path):
     sizes |= {"ssm_conv_kernel": 4, "ssm_inner_size": INNER, "ssm_state_size": HEAD, "ssm_time_step_rank": HEADS}
     sizes |= {"ssm_group_count": GROUPS, "layer_norm_rms_eps": 1e-5, "bos_token_id": 0, "eos_token_id": 1}
     sizes |= {"tokenizer_model": "gpt2", "tokenizer_pre": "smollm", "token_list": VOCABULARY, "token_merges": ["h e"]}
-    sizes["token_types"] = [3, 3] + [1] * (len(VOCABULARY) - 2)
+    sizes |= {"token_types": [3, 3] + [1] * (len(VOCABULARY) - 2), "chat_template": TEMPLATE}
     for key, value in sizes.items():
         getattr(writer, f"add_{key}")(value)
     writer.add_array("qwen35.rope.dimension_sections", [22, 21, 21, 0])
@@ -60,8 +69,8 @@ def write_hybrid(path):
         )
         if name.endswith(("ssm_out", "attn_output", "ffn_down")):  # else the model is too chaotic to be proven
             values *= np.float32(0.1)
-        if name == "output":  # so that no answer ends early
-            values[:2] = 0
+        if name == "output":  # so that answers are letters, and none ends early
+            values *= np.float32([[20 * (token in LETTERS and len(token) == 1)] for token in VOCABULARY])
         writer.add_tensor(f"{name}.weight", gguf.quants.quantize(values, kind), raw_dtype=kind)
 
     for name in ("token_embd", "output"):
@@ -82,69 +91,100 @@ def write_hybrid(path):
 
 
 @contextmanager
-def a_room(store, ranges, *flags, replicas):
-    with tempfile.TemporaryDirectory() as folder:
-        key = new_mesh_key(Path(folder))
-        api_key = mesh_key.load(Path(key[1])).api_keys()[0]
-        with LocalRoom("hybrid", store=store, common=[*key, "--threads", "1", *flags], key=api_key) as room:
-            room.add("entry", "--capacity-mb", "0")
-            for replica in "ab"[:replicas]:
-                for number, layers in enumerate(ranges):
-                    room.add(f"{replica}{number}", "--layers", layers, "--capacity-mb", "2500")
-            room.wait(replicas=replicas, timeout_s=600)
-            yield room
+def a_room(store, ranges, *flags):
+    with LocalRoom("hybrid", store=store, common=["--threads", "1", *flags]) as room:
+        room.add("entry", "--capacity-mb", "0")
+        for replica in "ab":
+            for number, layers in enumerate(ranges):
+                room.add(f"{replica}{number}", "--layers", layers, "--capacity-mb", "2500")
+        room.wait(replicas=2)
+        yield room
 
 
-def answer(room, route, ids, count, kill_after=0):
-    got = _clients.Streamed(time.perf_counter())
+def question(tokens):
+    """A chat of about so many tokens."""
+    return [{"role": "user", "content": "".join(random.Random(tokens).choices(LETTERS, k=tokens - 20))}]
+
+
+def asked_on(messages, text):
+    return [*messages, {"role": "assistant", "content": text}, {"role": "user", "content": "Why?"}]
+
+
+def answer(room, route, messages, count, kill_after=0):
+    got = Chat(time.perf_counter())
     with room.client("entry", timeout_s=600) as client:
-        for piece in client.stream(None, tokens=ids, max_tokens=count, route=route, patience_s=600):
+        how = {"max_tokens": count, "route": route, "temperature": 1.0, "seed": 1}
+        for piece in client.stream(None, messages=messages, patience_s=600, **how):
+            if len(got.tokens) < kill_after <= len(got.tokens) + len(piece.tokens):
+                room.kill(route[-1])
             got.tokens += piece.tokens
+            got.text += piece.text
             got.times += [time.perf_counter()] * len(piece.tokens)
             got.last = piece.final or got.last
-            if piece.tokens and len(got.tokens) == kill_after:
-                room.kill(route[-1])
     return got
 
 
-def measure(recorder, store, layout):
-    ranges = LAYOUTS[layout]
-    route = [f"a{number}" for number in range(len(ranges))]
-    with (
-        a_room(store, ranges, replicas=2) as room,
-        a_room(store, ranges, "--no-copies", "--prefix-cache-mb", "0", replicas=1) as plain,
-    ):
-        for context in CONTEXTS:
-            ids = np.random.default_rng(context).integers(2, len(VOCABULARY), context).tolist()
-            right, first = answer(plain, route, ids, TOKENS), answer(room, route, ids, TOKENS)
-            assert first.tokens == right.tokens, "copies changed the answer"
-            history = [*ids, *first.tokens[:8], *ids[:12]]
-            second, cold = answer(room, route, history, 8), answer(plain, route, history, 8)
-            assert second.tokens == cold.tokens, "the cache changed the answer"
-            struck = answer(room, route, ids, TOKENS, kill_after=TOKENS * 3 // 4)
-            assert struck.tokens == right.tokens, "the kill changed the answer"
-            recorder.row(
-                layout=layout,
+def later_turns(ask, messages, first):
+    """The median wait for the first token of three more turns, and the last answer."""
+    answers = [first]
+    for _ in range(3):
+        messages = asked_on(messages, answers[-1].text)
+        answers.append(ask(messages, 8))
+    return statistics.median(one.first_ms for one in answers[1:]), answers
+
+
+def measure(row, store, ranges, contexts, *flags, tokens=TOKENS):
+    route, standbys = ([f"{replica}{number}" for number in range(len(ranges))] for replica in "ab")
+    with a_room(store, ranges, *flags) as room:
+        ask = partial(answer, room, route)
+        for context in contexts:
+            for name in route:
+                room.start(name)
+            room.wait(replicas=2)
+            first = ask(question(context), tokens)
+            wait_ms, answers = later_turns(ask, question(context), first)
+            usages = [one.last["usage"] for one in answers]
+            again = max(a["total_tokens"] - b["prompt_tokens_details"]["cached_tokens"] for a, b in pairwise(usages))
+            row(context=context, reading_ms=first.first_ms, later_turn_ms=wait_ms, history_computed_again=again)
+            for name in standbys:
+                room.kill(name)
+            alone = ask(question(context), tokens)
+            for name in standbys:
+                room.start(name)
+            room.wait(replicas=2)
+            struck = ask(question(context), tokens, kill_after=tokens * 7 // 8)
+            assert first.tokens == alone.tokens == struck.tokens, "the cache or the kill changed the answer"
+            row(
                 context=context,
-                token_ms=statistics.mean(right.gaps_ms),
-                rate_with_copies=sum(right.gaps_ms) / sum(first.gaps_ms),
-                reading_with_copies=right.first_ms / first.first_ms,
-                second_turn_ms=second.first_ms,
-                of_reading=second.first_ms / cold.first_ms,
+                token_ms=statistics.mean(alone.gaps_ms),
+                rate_with_copies=sum(alone.gaps_ms) / sum(first.gaps_ms),
                 stall_ms=max(struck.gaps_ms),
                 replayed=[one["replayed_tokens"] for one in struck.last["recoveries"]],
             )
-            room.start(route[-1])
-            room.wait(replicas=2, timeout_s=600)
+
+
+def measure_server(row, file):
+    with _llama_server.llama_server(file, "--threads", "1", "--parallel", "1") as url:
+        ask = partial(chat, url, temperature=1.0)
+        for context in CONTEXTS:
+            first = ask(question(context), 8)
+            row(context=context, reading_ms=first.first_ms, later_turn_ms=later_turns(ask, question(context), first)[0])
 
 
 def run() -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        state = Path(folder) / "state"
-        source = write_hybrid(Path(folder) / "hybrid.gguf")
-        subprocess.run([sys.executable, "-m", "meshd", "pull", source, "--state-dir", state], check=True)
-        for layout in os.environ.get("HYBRID_LAYOUTS", ",".join(LAYOUTS)).split(","):
-            measure(Recorder("hybrid"), state / "models", layout)
+    file, recorder = FOLDER / "hybrid.gguf", Recorder("hybrid")
+    FOLDER.mkdir(exist_ok=True)
+    if _llama_server.FOLDER:  # both compute with one build
+        os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
+    store = pulled(file if file.exists() else write_hybrid(file)).path.parent
+    for part in PARTS:
+        row = partial(recorder.row, part=part)
+        if part == "server":
+            measure_server(row, file)
+        elif part == "slow":
+            measure(row, store, LAYOUTS["whole"], CONTEXTS[:1], "--copy-mbit", SLOW_MBIT, tokens=2 * TOKENS)
+        else:
+            measure(row, store, LAYOUTS[part], CONTEXTS)
 
 
 if __name__ == "__main__":
