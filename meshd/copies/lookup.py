@@ -91,6 +91,7 @@ class StateLookup:
         return [Holding(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
 
     async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
+        ran = set(self._hops)
         kept, layers, arith = Kept(await engine.open(opening)), opening.layers, engine.info.arith
         running = [one for one in self._running() if layers in one.parts]
         holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
@@ -105,6 +106,8 @@ class StateLookup:
                 with contextlib.suppress(Busy):
                     kept = await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
                     break
+        if not kept.have and not ran.issubset(self._hops):  # a session has moved into the prefix cache meanwhile
+            return Kept(await engine.open(opening))
         return kept
 
     async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:

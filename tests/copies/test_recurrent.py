@@ -34,6 +34,28 @@ async def test_a_second_turn_fetches_the_state_of_a_checkpoint(later):
 
 
 @virtual
+async def test_a_turn_that_ends_while_the_next_is_looked_up_still_serves_it():
+    async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
+        engine, nearly, ended = room.nodes[1].engine, trio.Event(), trio.Event()
+
+        async def first_turn():
+            await room.ask(ENTRY, over(1, max_tokens=30), on_token=lambda count: count == 27 and nearly.set())
+            await trio.sleep(0.05)
+            ended.set()
+
+        async def open_slowly(opening, open_now=engine.open):
+            have = await open_now(opening)
+            await ended.wait()
+            return have
+
+        nursery.start_soon(first_turn)
+        await nearly.wait()
+        engine.open = open_slowly
+        out = await room.ask(ENTRY, over(1, prompt=SECOND_TURN, max_tokens=5))
+        assert out.finished.cached_tokens >= 640
+
+
+@virtual
 async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
     async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:
         node, rows = room.nodes[2], computed(room)
