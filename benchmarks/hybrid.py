@@ -97,7 +97,7 @@ def a_room(store, ranges, *flags):
         for replica in "ab":
             for number, layers in enumerate(ranges):
                 room.add(f"{replica}{number}", "--layers", layers, "--capacity-mb", "2500")
-        room.wait(replicas=2)
+        room.wait(replicas=2, timeout_s=600)
         yield room
 
 
