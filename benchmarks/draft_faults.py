@@ -15,9 +15,10 @@ from pathlib import Path
 from benchmarks import Recorder
 from meshd import system
 from meshd.cli.local_room import LocalRoom
+from tests.hosting.test_draft_sources import draft_process
 from tests.models.tiny_gguf import tiny_gguf
 from tests.room.test_gguf import pulled
-from tests.rooms import children, streamed, until
+from tests.rooms import streamed, until
 
 READY_S = 120
 STAGE_TOKENS = 48
@@ -73,7 +74,7 @@ def _strike_draft(faults: int) -> Counter[str]:
                 want = streamed(client, drafts=False, **DRAFT_ASK).tokens
                 for number in range(faults):
                     until(lambda: streamed(client, **DRAFT_ASK).final["drafts"]["source"] == "model", "it guesses")
-                    pid, fault = _draft_process(entry.process.pid), system.suspend if number % 2 else system.kill
+                    pid, fault = draft_process(entry), system.suspend if number % 2 else system.kill
                     seen = streamed(
                         client, strike=lambda _names, pid=pid, fault=fault: fault(pid), after=20, **DRAFT_ASK
                     )
@@ -82,11 +83,6 @@ def _strike_draft(faults: int) -> Counter[str]:
                     counts.update({"freeze" if number % 2 else "kill": 1, "accepted": seen.final["drafts"]["accepted"]})
                     system.resume(pid)
     return counts
-
-
-def _draft_process(daemon: int) -> int:
-    """The engine that was started last."""
-    return [pid for pid in children(daemon) if b"llama_engine" in Path(f"/proc/{pid}/cmdline").read_bytes()][-1]
 
 
 if __name__ == "__main__":
