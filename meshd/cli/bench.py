@@ -32,12 +32,14 @@ PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper w
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One request: time to first token, total time, token count and route."""
+    """One request: time to first token, total time, token count, route, and how many tokens were guessed, and guessed right."""
 
     first_s: float
     total_s: float
     tokens: int
     route: str
+    proposed: int = 0
+    accepted: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,12 @@ class Measured:
     @property
     def tokens_per_s(self) -> float:
         return sum(sample.tokens for sample in self.samples) / self.wall_s if self.wall_s else 0.0
+
+    @property
+    def right_guesses(self) -> float | None:
+        """Their share; None if nothing was guessed."""
+        proposed = sum(sample.proposed for sample in self.samples)
+        return round(sum(sample.accepted for sample in self.samples) / proposed, 3) if proposed else None
 
 
 def bench(
@@ -111,13 +119,16 @@ def _levels(text: str) -> list[int]:
 
 def _ask(room: Client, number: int, max_tokens: int) -> Sample:
     began = time.perf_counter()
-    first_s, final = 0.0, None
+    first_s = 0.0
+    final: Mapping[str, Any] = {}
     for piece in room.stream(PROMPT.format(n=number), max_tokens=max_tokens):
         if piece.tokens and not first_s:
             first_s = time.perf_counter() - began
         final = piece.final or final
-    route = "->".join(f"{hop['name']}[{hop['layers'][0]}:{hop['layers'][1]}]" for hop in (final or {}).get("route", ()))
-    return Sample(first_s, time.perf_counter() - began, len((final or {}).get("tokens", ())), route)
+    route = "->".join(f"{hop['name']}[{hop['layers'][0]}:{hop['layers'][1]}]" for hop in final.get("route", ()))
+    drafts = final.get("drafts", {})  # older nodes have none
+    guesses = drafts.get("proposed", 0), drafts.get("accepted", 0)
+    return Sample(first_s, time.perf_counter() - began, len(final.get("tokens", ())), route, *guesses)
 
 
 def _together(urls: Sequence[str] | None, first: int, clients: int, requests: int, max_tokens: int) -> Measured:
@@ -161,6 +172,7 @@ def _row(label: Mapping[str, Any], kind: str, clients: int, measured: Measured) 
         "answer_tokens": statistics.median([s.tokens for s in samples]) if samples else None,
         "latency_ms": round(1e3 * statistics.median([s.total_s for s in samples]), 1) if samples else None,
         "tokens_per_s": round(measured.tokens_per_s, 2),
+        "right_guesses": measured.right_guesses,
         "route": max({s.route for s in samples}, key=[s.route for s in samples].count) if samples else "",
     }
 
@@ -169,9 +181,15 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value} ms"
 
 
+def _percent(share: float | None) -> str:
+    return "-" if share is None else f"{share * 100:.0f} %"
+
+
 def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
     table = Table(box=None, pad_edge=False, title=", ".join(f"{key} {value}" for key, value in label.items()))
-    for heading in ("", "clients", "tokens", "first token", "latency", "tokens/s", "speed-up", "failed", "route"):
+    guessed = any(row["right_guesses"] is not None for row in rows)
+    speeds = ("tokens/s", "right guesses") if guessed else ("tokens/s",)
+    for heading in ("", "clients", "tokens", "first token", "latency", *speeds, "speed-up", "failed", "route"):
         table.add_column(heading)
     for row in rows:
         table.add_row(
@@ -181,6 +199,7 @@ def _draw(label: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> None:
             _ms(row["first_token_ms"]),
             _ms(row["latency_ms"]),
             f"{row['tokens_per_s']:.1f}",
+            *([_percent(row["right_guesses"])] if guessed else []),
             f"{row['speed_up']:.2f}x" if row.get("speed_up") else "",
             str(row.get("failed", "")),
             row["route"],

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
+from meshd.chain.request import Timings
 from meshd.cli import bench, run
 from meshd.cli.bench import label_of
 from meshd.client import Client
@@ -28,6 +29,17 @@ def test_one_client_is_the_basis_of_all(capsys: pytest.CaptureFixture[str]) -> N
     assert (two["clients"], two["requests"], two["failed"]) == (2, 4, 0)
     assert {row["answer_tokens"] for row in (cold, warm, one, two)} == {5}
     assert two["speed_up"] == pytest.approx(two["tokens_per_s"] / one["tokens_per_s"], abs=0.01)
+    assert two["right_guesses"] is None
+
+
+def test_the_share_of_right_guesses_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+    timings = Timings(31.0, 62.0, 32.1, drafted_tokens=4, accepted_tokens=3, draft_source="model")
+    with served(Rig(chain=FakeChain(ids=tuple(b"a lamp turns"), timings=timings))) as url:
+        words = ["bench", "--url", url, "--concurrency", "1", "--requests", "2", "--max-tokens", "5"]
+        assert run([*words, "--json"]) == 0
+        assert {row["right_guesses"] for row in json.loads(capsys.readouterr().out)} == {0.75}
+        assert run(words) == 0
+    assert "75 %" in capsys.readouterr().out
 
 
 def test_making_clients_is_no_part_of_the_measure(monkeypatch: pytest.MonkeyPatch) -> None:

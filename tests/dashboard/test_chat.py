@@ -206,3 +206,9 @@ def test_the_view_follows_an_answer_until_the_reader_scrolls_up(page, rig):
     assert page.js(f"{pane}.scrollTop") == 0
     page.click("#chat-end")
     page.until(at_end)
+
+
+def test_the_share_of_right_guesses_is_shown_beside_the_speed(page, rig):
+    rig.chain.timings = replace(rig.chain.timings, drafted_tokens=4, accepted_tokens=3)
+    ask(page, "hello")
+    assert page.text(".how").endswith("32.1 tokens/s · 75 % of guesses right")

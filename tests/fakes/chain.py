@@ -42,6 +42,7 @@ class FakeChain:
     hold_at: int | None = None
     release: trio.Event = field(default_factory=trio.Event)
     recoveries: tuple[Recovery, ...] = ()
+    timings: Timings = field(default_factory=lambda: Timings(31.0, 62.0, 32.1))
     reports: bool = True  # after a stop
     requests: list[GenerationRequest] = field(default_factory=list)
     running: int = 0
@@ -122,7 +123,7 @@ class _Events:
     def _finish(self) -> Finished:
         self.finished = True
         hops = (HopReport(N1, ROUTE[0].layers, 8.123, 0.4, 2), HopReport(N2, ROUTE[1].layers, 9.0, 0.5, 2))
-        return Finished(self.reason, hops, USE, self.chain.recoveries, Timings(31.0, 62.0, 32.1), cached_tokens=2)
+        return Finished(self.reason, hops, USE, self.chain.recoveries, self.chain.timings, cached_tokens=2)
 
     def stop(self) -> None:
         self.reason = "stop"

@@ -111,8 +111,14 @@ function fillRow({ firstElementChild: button }, answer, shown) {
 function figures({ running, timings, tokens, mode = "forwarded" }) {
   if (running) return "running …";
   if (!timings) return "not finished";
-  const speed = `${timings.tokens_per_s.toFixed(1)} tokens/s, first after ${ms(timings.ttft_ms)}`;
+  const speed = [...speedWords(timings), `first after ${ms(timings.ttft_ms)}`].join(", ");
   return `${count(tokens, "token")}, ${speed}, ${pick(MODES, mode, mode)}`;
+}
+
+// The rate, and the share of right guesses if there were any.
+export function speedWords({ tokens_per_s, drafted_tokens, accepted_tokens }) {
+  const guesses = drafted_tokens ? [`${Math.round((100 * accepted_tokens) / drafted_tokens)} % of guesses right`] : [];
+  return [`${tokens_per_s.toFixed(1)} tokens/s`, ...guesses];
 }
 
 const recovery = ({ from, to, reason, layers, stall_ms, exact }) =>

@@ -1,6 +1,6 @@
 // Streams one answer into a turn of a chat. Waits for a model that is loading, and drops old turns that exceed the context.
 
-import { report } from "./answers.js";
+import { report, speedWords } from "./answers.js";
 import { count, ms, pick } from "./dom.js";
 import { ApiError, eventsOf, post } from "./http.js";
 
@@ -108,7 +108,7 @@ async function stream({ turn, signal, changed }, request) {
     if (session) report(session, { running: false, listener: null, tokens, timings });
   }
   if (tokens === undefined) throw new Error(BROKEN);
-  turn.speed = count(tokens, "token") + (timings?.tokens_per_s ? ` · ${timings.tokens_per_s.toFixed(1)} tokens/s` : "");
+  turn.speed = [count(tokens, "token"), ...(timings?.tokens_per_s ? speedWords(timings) : [])].join(" · ");
   if (finish !== "length") return "";
   return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut: the context is full";
 }
