@@ -289,6 +289,7 @@ class Offer:
         False  # a node without a model does not adopt it: the room's list decides, or it is for this node only
     )
     kv_tokens: int = 0  # the longest session that its layers hold; 0: a released node, which does not say
+    split_tokens: int = 0  # the tokens of all sessions together, if it may serve any part of its layers as a stage
     task: str = ""  # "embedding" or "rerank"; "" for a model that generates
     projector: str = ""  # the beginning of its hash, while the node encodes pictures with it
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.directory import Directory
+from meshd.routing.splits import USUAL_ANSWER_TOKENS
 from meshd.vocabulary import Route
 
-USUAL_ANSWER_TOKENS: Final = 128
 BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
 
 

@@ -69,6 +69,7 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
 from meshd.routing.bandit import label
 from meshd.routing.planner import PlannedRoute, Planner
+from meshd.routing.splits import Guessing, RequestShape, can_split
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 
@@ -92,6 +93,7 @@ class EntryParts:
     rng: random.Random
     max_sessions: int
     drafts: Sequence[DraftSource]
+    guessing: Callable[[], Guessing]
 
 
 class _Answer:
@@ -282,6 +284,9 @@ class Entry:
 
     async def _read_only(self, request: GenerationRequest) -> None:
         """Run a request that has no client, and so takes no place."""
+        members = [self._parts.roster.directory.get(node) for node in request.pinned]
+        if len(members) > 1 and all(member and can_split(member) for member in members):
+            request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state
         if (spec := self._parts.served.spec) is not None:
             answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
             await self._one_session(answer, answer.request, answer.session)
@@ -397,11 +402,28 @@ class Entry:
         directory, begun = self._parts.roster.directory, self._unfinished.take(_prompt_hash(request, spec))
         if not request.pinned and (found := self._if_usable(spec, warm if request.forced else begun)):
             return found
-        chosen = self._parts.planner.choose(directory, spec.digest, spec.num_layers, pinned=request.pinned, now=now)
+        work = self._shape(spec, request)
+        chosen = self._parts.planner.choose(
+            directory, spec.digest, spec.num_layers, pinned=request.pinned, work=work, now=now
+        )
         sizes = {"rows": len(request.prompt), "cached": cached, "max_tokens": request.max_tokens}
         if warm != chosen.hops and goes_back(directory, warm, chosen.hops, **sizes):
             return self._if_usable(spec, warm) or chosen
         return chosen
+
+    def _shape(self, spec: ModelSpec, request: GenerationRequest) -> RequestShape | None:
+        """None for a request that several replicas cannot share."""
+        local = self._parts.served.local
+        if local is None or request.pictures or not request.sticky:
+            return None
+        return RequestShape(
+            prompt_len=len(request.prompt) + len(request.forced),
+            max_tokens=request.max_tokens - len(request.forced),
+            chunk_rows=chunk_rows_of(spec.dtype),
+            stride=local.stride,
+            head_layers=spec.head_bytes / max(1, spec.layer_bytes[-1]),
+            guessing=self._parts.guessing() if request.drafts else Guessing(),
+        )
 
     def _with_able_nodes(
         self, planned: PlannedRoute, request: GenerationRequest, spec: ModelSpec, now: float

@@ -7,7 +7,7 @@ gives `generate` to the API.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
@@ -24,6 +24,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.routing.planner import Planner
+from meshd.routing.splits import Guessing
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 MAX_REQUESTS: Final = 64
@@ -34,7 +35,8 @@ class ChainService:
     """One node's part in every chain.
 
     Observers subscribe to ``requests`` (each request of this entry, with the signal of its events) and to ``steps`` (each run of
-    this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding.
+    this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding, and
+    ``guessing`` tells what they promise.
     ``max_requests`` bounds what is owned here, ``max_relayed`` the sessions with state here, ``max_computing`` those of them that
     have a step in the engine when a new one comes.
     """
@@ -52,6 +54,7 @@ class ChainService:
         max_relayed: int = MAX_RELAYED,
         max_computing: int = MAX_RELAYED,
         drafts: Sequence[DraftSource] = (),
+        guessing: Callable[[], Guessing] = Guessing,
     ) -> None:
         self._self = self_id = roster.self_id
         self._relay = Relay(
@@ -72,6 +75,7 @@ class ChainService:
                 rng=rng or random.SystemRandom(),
                 max_sessions=max_requests,
                 drafts=drafts,
+                guessing=guessing,
             )
         )
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)

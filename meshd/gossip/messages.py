@@ -158,6 +158,7 @@ class _Advert(Struct, omit_defaults=True):
     own_entry: bool = field(name="E", default=False)
     private: bool = field(name="P", default=False)
     kv_tokens: _Count = field(name="T", default=0)
+    split_tokens: _Count = field(name="S", default=0)
     projector: _Word = field(name="p", default="")
     task: _Word = field(name="K", default="")
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
@@ -264,6 +265,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         own_entry=offer.own_entry,
         private=offer.private,
         kv_tokens=offer.kv_tokens,
+        split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
         num_layers=offer.num_layers,
@@ -297,6 +299,7 @@ def _offer(read: _Advert) -> Offer:
         read.own_entry,
         private=read.private,
         kv_tokens=read.kv_tokens,
+        split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,
     )

@@ -32,6 +32,7 @@ from meshd.models.catalog import ListedModel, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.store import LocalModel, ModelStore
+from meshd.routing.splits import Guessing
 from meshd.vocabulary import MB
 
 log = logging.getLogger(__name__)
@@ -66,6 +67,10 @@ class DraftService:
         if loaded is not None and loaded.tried >= _JUDGED and loaded.right < _USELESS * loaded.tried:
             trouble = f"only {loaded.right} of its {loaded.tried} guesses were right"
         return (f"the draft model {self._name} does not speed answers up: {trouble}",) if trouble else ()
+
+    def guessing(self) -> Guessing:
+        """What the small model promises, for the choice of a route."""
+        return Guessing(self._loaded.chance, self._loaded.guess_s) if self._loaded else Guessing()
 
     async def run(self, serving: ServingService) -> None:
         """Keep the small model loaded while it is of use, until cancelled."""

@@ -73,7 +73,7 @@ class ModelHost:
         self._requests: list[trio.CancelScope] = []
 
         self.roster = Roster(room.self_id)
-        served = self.served = ServedModel(copies=config.copies)
+        served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
@@ -85,6 +85,7 @@ class ModelHost:
             max_requests=config.max_sessions,
             max_relayed=config.max_sessions,
             drafts=self.drafts.sources,
+            guessing=self.drafts.guessing,
             max_computing=config.batch + config.max_queue,
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)

@@ -24,6 +24,7 @@ class ServedModel:
     claim: Loading | None = None  # layers that the election claimed
     changed: Signal[[]] = field(default_factory=Signal)
     copies: bool = False  # ``--copies``
+    splits: bool = False  # it may serve a part of an answer that it could serve whole
     projector: str = ""  # the hash of the projector in the model's folder, once that was checked
     no_projector: str = ""  # why this node lacks the one that it should have
 
@@ -62,6 +63,10 @@ class ServedModel:
         if self.engine is None:
             return (offer,)
         info = self.engine.info
+        # With recurrent layers or on a GPU, a part costs as much as the whole.
+        splits = (
+            self.splits and info.layers == spec.whole and info.deterministic and info.layout and not info.snapshot_bytes
+        )
         return (
             replace(
                 offer,
@@ -72,5 +77,6 @@ class ServedModel:
                 layout=self.layout,
                 projector=self.offered_projector,
                 kv_tokens=max(1, min(info.kv_tokens, spec.context)),
+                split_tokens=info.kv_tokens if splits else 0,
             ),
         )

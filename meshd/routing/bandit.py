@@ -4,7 +4,7 @@ Owns one entry's arms, epochs, penalties and outstanding requests. It handles no
 is seeded at construction.
 
 A candidate is *clean* when no hop is suspect, jammed or penalised.
-1. If there are clean candidates, one of them is drawn.
+1. If there are clean candidates, one of them is drawn. In a quiet room, a split (`splits.py`) is among them.
 2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
 3. A request is refused only when some layer has no live, admitted holder.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from meshd.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missin
 from meshd.routing.hearsay import Hearsay, RouteSample, report_of
 from meshd.routing.planner import PlannedRoute
 from meshd.routing.policy import Candidate, Draw, RoundRobin, draw_of
+from meshd.routing.splits import RequestShape, Split, best_split, can_split
 from meshd.routing.stats import ArmStats, Topology
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
@@ -159,6 +160,7 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 # --- the planner ------------------------------------------------------------------------------------------------------
 
 CANDIDATES: Final = 8
+_QUIET_ALPHA: Final = 16.0  # with no load to spread, nearly every request takes the fastest route
 _DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
 
 
@@ -171,6 +173,7 @@ class _Room:
     found: list[Route] = field(default_factory=list)
     begun: Counter[Route] = field(default_factory=Counter)
     turns: RoundRobin = field(default_factory=RoundRobin)
+    split: Split | None = None  # the last one that was worth trying
 
 
 class BanditPlanner:
@@ -209,7 +212,14 @@ class BanditPlanner:
     # --- Planner ------------------------------------------------------------------------------------------------------
 
     def choose(
-        self, directory: Directory, digest: str, num_layers: int, *, pinned: tuple[NodeId, ...] = (), now: float
+        self,
+        directory: Directory,
+        digest: str,
+        num_layers: int,
+        *,
+        pinned: tuple[NodeId, ...] = (),
+        work: RequestShape | None = None,
+        now: float,
     ) -> PlannedRoute:
         """A route for a new request. Raises StageUnavailable(missing) or BadRoute."""
         self._last_now = now
@@ -225,8 +235,15 @@ class BanditPlanner:
             return self._planned(
                 directory, digest, self._fallback(holders, num_layers, self._rng, now), "greedy-fallback"
             )
+        team = self._idle_team(directory, digest, holders) if work else []
+        split = best_split(team, work) if work else None
+        if split and not self._crosses_penalty(directory.self_id, split.hops, now):
+            self._room(digest).split = split
+            if split.for_prompt:  # an arm's speed is that of whole answers, and says little about this one
+                return self._planned(directory, digest, split.hops, "exploit")
+            candidates = [self._split_candidate(digest, split, holders, now), *candidates]
         self.hearsay.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
-        draw = self._draw(candidates)
+        draw = self._draw(candidates, quiet=len(team) > 1 and work is not None and work.guessing.chance > 0)
         index, mode = draw.pick(self._rng)
         if self._round_robin and mode == "exploit":
             index = self._room(digest).turns.pick([each.hops for each in candidates], draw.weights)
@@ -355,8 +372,23 @@ class BanditPlanner:
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:CANDIDATES]
 
-    def _draw(self, candidates: list[Candidate]) -> Draw:
-        return draw_of(candidates, explore_share=self._explore_share, alpha=self._alpha)
+    def _idle_team(self, directory: Directory, digest: str, holders: Iterable[Holder]) -> list[Member]:
+        """The replicas that could share an answer; none while any entry has another request."""
+        if self._outstanding or any(member.health.in_flight for member in directory.peers if member.routable):
+            return []
+        clean = {holder.node_id for holder in holders if not holder.doubtful}
+        return [member for member in directory.holders(digest) if member.node_id in clean and can_split(member)]
+
+    def _split_candidate(self, digest: str, split: Split, holders: Sequence[Holder], now: float) -> Candidate:
+        """Its prior is its first node's alone, times its gain."""
+        (candidate,) = self._scored(digest, [split.hops], holders, now)
+        first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
+        alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
+        return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
+
+    def _draw(self, candidates: list[Candidate], *, quiet: bool = False) -> Draw:
+        alpha = max(self._alpha, _QUIET_ALPHA) if quiet else self._alpha
+        return draw_of(candidates, explore_share=self._explore_share, alpha=alpha)
 
     def _crosses_penalty(self, entry: NodeId, route: Route, now: float) -> bool:
         senders = (entry, *(hop.node_id for hop in route))
@@ -388,12 +420,15 @@ class BanditPlanner:
     def _shown(
         self, directory: Directory, digest: str, num_layers: int, now: float
     ) -> tuple[list[Candidate], list[float]]:
-        """What the next request would be drawn from, with the shares; doubtful routes fill up the rest at share 0."""
+        """What the next request would be drawn from, with the shares; the last split and doubtful routes follow at share 0."""
         holders = self._holders(directory, digest, num_layers, now)
         if missing((h.layers for h in holders), LayerRange(0, num_layers)):
             return [], []
         shown = self._clean(directory, digest, num_layers, holders, now)
         shares = self._draw(shown).shares() if shown else [1.0]
+        split, present = self._room(digest).split, {holder.node_id for holder in holders}
+        if shown and split and present.issuperset(hop.node_id for hop in split.hops):
+            shown.append(self._split_candidate(digest, split, holders, now))
         if len(shown) < CANDIDATES:
             taken = {candidate.hops for candidate in shown}
             # Its own randomness: reading the table must not change which route a seeded planner draws next.

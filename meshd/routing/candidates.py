@@ -231,14 +231,19 @@ def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> 
     accounted for elsewhere. So are all that the member reports as in flight if it is this entry itself (``own``): it counts
     what it owns, wherever that runs.
     """
+    others = max(0, member.health.queue_depth - own_outstanding) + (0 if own else member.health.in_flight)
+    return idle_layer_ms(member) * (1 + others)
+
+
+def idle_layer_ms(member: Member) -> float:
+    """`layer_ms` while the member has no other work."""
     claimed = member.advert.capability.layer_ms_1
     unknown = not math.isfinite(claimed) or claimed <= 0.0
     base = UNKNOWN_LAYER_MS if unknown else max(claimed, _FASTEST_LAYER_MS)
     ratio = member.claim_ratio
     if ratio is not None and math.isfinite(ratio) and ratio > 0.0:
         base /= min(max(ratio, _CLAIM_RATIO[0]), _CLAIM_RATIO[1])
-    others = max(0, member.health.queue_depth - own_outstanding) + (0 if own else member.health.in_flight)
-    return base * (1 + others)
+    return base
 
 
 def tokens_per_s(ms_per_layer: float, layers: int) -> float:

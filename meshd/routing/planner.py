@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from meshd.directory import Directory
+from meshd.routing.splits import RequestShape
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 
@@ -24,9 +25,16 @@ class Planner(Protocol):
     """Chooses routes from a directory and learns from their outcomes. Pure: time and randomness are passed in."""
 
     def choose(
-        self, directory: Directory, digest: str, num_layers: int, *, pinned: tuple[NodeId, ...] = (), now: float
+        self,
+        directory: Directory,
+        digest: str,
+        num_layers: int,
+        *,
+        pinned: tuple[NodeId, ...] = (),
+        work: RequestShape | None = None,
+        now: float,
     ) -> PlannedRoute:
-        """A route for a new request. Raises StageUnavailable(missing) or BadRoute."""
+        """A route for a new request. With ``work``, it may be a split. Raises StageUnavailable(missing) or BadRoute."""
         ...
 
     def replace(

@@ -22,7 +22,14 @@ class FakePlanner:
         self.outstanding = 0
 
     def choose(
-        self, directory: Directory, digest: str, num_layers: int, *, pinned: tuple[NodeId, ...] = (), now: float
+        self,
+        directory: Directory,
+        digest: str,
+        num_layers: int,
+        *,
+        pinned: tuple[NodeId, ...] = (),
+        work=None,
+        now: float,
     ) -> PlannedRoute:
         if pinned:
             hops = self._pinned(directory, pinned, num_layers)

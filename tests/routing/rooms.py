@@ -30,6 +30,7 @@ def member(
     health: Health | None = None,
     claim_ratio: float | None = None,
     name: str = "",
+    split_tokens: int = 0,
 ) -> Member:
     advert = Advert(
         node_id=node(number),
@@ -37,7 +38,7 @@ def member(
         epoch=1,
         incarnation=1,
         addresses=(),
-        capability=Capability(layer_ms_1=layer_ms),
+        capability=Capability(layer_ms_1=layer_ms, layer_ms_64=20 * layer_ms),
         offers=(
             Offer(
                 model="smollm2-135m",
@@ -46,6 +47,7 @@ def member(
                 num_layers=total,
                 layers=LayerRange(*layers),
                 generation=1,
+                split_tokens=split_tokens,
             ),
         ),
     )

@@ -1,0 +1,84 @@
+"""Two replicas of the whole model that share one answer, against one of them alone. Each node has one thread.
+
+Real daemons under a mesh key (TLS), with the models and questions of `draft_model`. The reference is the same question on a route
+of one node, without guesses, and the tokens must be the same. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows.
+``unequal`` has two rehearsal replicas, of which one is three times slower.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+import tempfile
+from collections import Counter, defaultdict
+from pathlib import Path
+
+from benchmarks import Recorder
+from benchmarks.draft_model import MODELS, QUESTIONS, READY_S, ask
+from benchmarks.hop_cost import new_mesh_key
+from meshd.cli.local_room import LocalRoom
+from meshd.cli.models import ensure
+from tests.rooms import until
+
+PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")
+ALONE = {"route": ["n2"], "drafts": False}
+PROMPT_TOKENS = 2000
+
+
+def run() -> None:
+    recorder = Recorder("splits")
+    if "unequal" in PARTS:
+        _unequal(recorder)
+    if not {"tokens", "prompt"} & set(PARTS):
+        return
+    large, small = os.environ.get("DRAFT_MODELS", MODELS).split(",")
+    (spec, store), _ = ensure(large), ensure(small)
+    with tempfile.TemporaryDirectory() as folder:
+        common = [*new_mesh_key(Path(folder)), "--threads", "1", "--capacity-mb", "4000"]
+        with LocalRoom(large, store=store, common=[*common, "--layers", f"0..{spec.num_layers}"]) as room:
+            room.add("n1", "--draft", small)
+            room.add("n2", "--draft", "off")
+            room.wait(nodes=2, replicas=2, timeout_s=READY_S)
+            if "tokens" in PARTS:
+                _tokens(recorder, room)
+            if "prompt" in PARTS:
+                _prompt(recorder, room)
+
+
+def _tokens(recorder: Recorder, room: LocalRoom) -> None:
+    until(lambda: len(ask(room, "Hello!", max_tokens=32)["route"]) == 2, "the replicas share an answer", READY_S)
+    ratios, stages = defaultdict(list), Counter()
+    for number, (kind, question) in enumerate(QUESTIONS):
+        temperature = 0.7 * (number % 2)
+        shared, alone = (ask(room, question, temperature=temperature, **how) for how in ({}, ALONE))
+        if shared["tokens"] != alone["tokens"]:
+            raise RuntimeError(f"{question!r}: the split changed the answer")
+        ratios[kind].append(shared["timings"]["tokens_per_s"] / alone["timings"]["tokens_per_s"])
+        stages[len(shared["route"])] += 1
+    medians = {kind: statistics.median(found) for kind, found in ratios.items()}
+    recorder.row(what="tokens/s against one node", **medians, answers_by_stages=dict(stages))
+
+
+def _prompt(recorder: Recorder, room: LocalRoom) -> None:
+    with room.client("n1", timeout_s=600) as client:
+        shared, alone = (
+            client.post("/chain", {"tokens": list(range(first, first + PROMPT_TOKENS)), "max_tokens": 1, **how})
+            for first, how in ((1000, {}), (5000, ALONE))
+        )
+    shared_s, alone_s = (answer["timings"]["ttft_ms"] / 1e3 for answer in (shared, alone))
+    layers = [hop["layers"] for hop in shared["route"]]
+    recorder.row(what="first token, s", ratio=shared_s / alone_s, shared=shared_s, alone=alone_s, layers=layers)
+
+
+def _unequal(recorder: Recorder) -> None:
+    with LocalRoom("hash:8,step_ms=30", common=["--layers", "0..8"]) as room:
+        room.add("n1", "--draft", "hash:right=70", "--model", "hash:8,step_ms=90")
+        room.add("n2", "--draft", "hash:right=70")
+        room.wait(nodes=2, replicas=2, timeout_s=READY_S)
+
+        def rate(**how: object) -> float:
+            return float(ask(room, "Hello!", max_tokens=24, **how)["timings"]["tokens_per_s"])
+
+        chosen = [rate() for _ in range(28)][20:]
+        fast = [rate(route=["n2"]) for _ in range(4)]
+    recorder.row(what="one node three times slower", ratio=statistics.mean(chosen) / statistics.mean(fast))

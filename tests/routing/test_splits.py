@@ -1,0 +1,95 @@
+"""Replicas of the whole model serve one answer together, where that is faster."""
+
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.routing.bandit import BanditPlanner
+from meshd.routing.splits import Guessing, RequestShape, best_split
+from meshd.vocabulary import Health
+from tests.routing.rooms import DIGEST, change, member, node, room, rows
+
+PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
+GUESSED = replace(PLAIN, guessing=Guessing(0.7, 0.005))
+LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
+
+
+def replicas(*layer_ms, **fields):
+    fields = {"split_tokens": 100_000} | fields
+    return [member(i, (0, 30), layer_ms=ms, **fields) for i, ms in enumerate(layer_ms, 1)]
+
+
+def widths(split):
+    return [len(hop.layers) for hop in split.hops]
+
+
+def served(directory, work, tps_of, requests=40):
+    """How often each route was taken after the first twenty, by its nodes."""
+    planner, taken = BanditPlanner(seed=1), Counter()
+    for now in range(requests):
+        planned = planner.choose(directory, DIGEST, 30, work=work, now=now)
+        nodes = tuple(int(hop.node_id, 16) for hop in planned.hops)
+        planner.begin(planned, now)
+        planner.finish(planned, planned.hops, tokens=100, seconds=100 / tps_of[nodes], failed=False, now=now)
+        taken[nodes] += now >= 20
+    return taken
+
+
+def test_stages_that_would_only_take_turns_are_not_worth_it():
+    assert best_split(replicas(4, 4), PLAIN) is None
+
+
+def test_guesses_and_long_prompts_are_shared_evenly():
+    guessed, long = (best_split(replicas(4, 4), replace(work, head_layers=2.0)) for work in (GUESSED, LONG))
+    assert (widths(guessed), guessed.for_prompt) == ([16, 14], False)
+    assert (widths(long), long.for_prompt) == ([15, 15], True)
+    assert widths(best_split(replicas(8, 4), LONG)) == [20, 10]
+
+
+def test_a_device_that_would_slow_the_answer_is_left_out():
+    assert best_split(replicas(4, 12), GUESSED) is None
+    assert [hop.node_id for hop in best_split(replicas(4, 40, 4), GUESSED).hops] == [node(1), node(3)]
+
+
+def test_a_split_needs_one_arithmetic_room_for_all_parts_and_a_place_to_cut():
+    assert best_split([*replicas(4), member(2, (0, 30), layer_ms=4, arith="b", split_tokens=9999)], LONG) is None
+    assert best_split(replicas(4, 4, split_tokens=4000), LONG) is None
+    assert best_split(replicas(4, 4), replace(LONG, stride=30)) is None
+
+
+@given(st.lists(st.floats(0.01, 100), min_size=1, max_size=12), st.integers(1, 31), st.floats(0, 20))
+def test_a_split_covers_the_model_once_at_legal_cuts(layer_ms, stride, head_layers):
+    work = replace(GUESSED, prompt_len=900, stride=stride, head_layers=head_layers)
+    if split := best_split(replicas(*layer_ms), work):
+        assert (split.hops[0].layers.start, split.hops[-1].layers.end) == (0, 30)
+        assert all(a.layers.end == b.layers.start and b.layers.start % stride == 0 for a, b in pairwise(split.hops))
+        assert len({hop.node_id for hop in split.hops}) == len(split.hops) > 1
+
+
+def test_the_bandit_keeps_a_split_only_if_it_measures_faster():
+    directory = room(*replicas(4, 4))
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 11})[1, 2] >= 19
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 6})[1, 2] <= 1
+
+
+def test_a_quiet_room_spares_its_slow_replica():
+    assert served(room(*replicas(4, 12)), GUESSED, {(1,): 9, (2,): 3})[1,] == 20
+
+
+def test_a_busy_room_has_lanes():
+    planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4))
+    first = planner.choose(directory, DIGEST, 30, work=LONG, now=0)
+    assert len(first.hops) == 2
+    assert [len(row["hops"]) for row in rows(planner, directory, 0)].count(2) == 1
+    elsewhere = change(directory, 2, health=Health(in_flight=1))
+    assert len(planner.choose(elsewhere, DIGEST, 30, work=LONG, now=0).hops) == 1
+    planner.begin(first, 0)
+    assert len(planner.choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
+
+
+def test_a_released_replica_takes_no_part():
+    directory = room(*replicas(4), member(2, (0, 30), layer_ms=4))
+    assert len(BanditPlanner().choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
