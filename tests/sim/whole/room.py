@@ -283,7 +283,8 @@ def _sees_gap(device: Device) -> bool:
     assert device.daemon is not None
     assert device.layers is not None
     others = [m for id_, m in device.daemon.node.directory().members.items() if id_ != device.node_id]
-    held = [m.advert.offer.layers for m in others if m.state is NodeStatus.ALIVE and m.advert.offer.layers is not None]
+    usable = [m for m in others if m.state is NodeStatus.ALIVE and m.admitted is not False]
+    held = [m.advert.offer.layers for m in usable if m.advert.offer.layers is not None]
     return bool(_unheld([*held, device.layers]))
 
 
