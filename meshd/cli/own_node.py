@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Final
 
@@ -53,7 +54,7 @@ def url_for_asking(folder: Path) -> str | None:
     """Like `url`, but return only when the room's model answers. None if no node has run here that could have a model."""
     if holder_of(folder):
         return background.own_url(folder)
-    if node_key.show(folder) is None or foreign_urls(None, None):
+    if not os.path.exists(folder / node_key.KEY_FILE) or foreign_urls(None, None):  # noqa: PTH110 - never raises
         return None
     settings = background.settings(folder)
     if not (settings.models or settings.join or settings.mesh_key_path.exists() or kept(folder) or returning(folder)):

@@ -41,6 +41,8 @@ class Board(Asker):
         if do == "set_pip":
             with request["payload"].open("rb") as payload:
                 return main.answers({"do": do}, payload)
+        if do == "set_config":
+            return {}
         if do == "tidy":
             return {"disk_free_mb": self.tidied_mb}
         if do == "look" and self.hung and "restart" not in self.requests:
@@ -71,11 +73,11 @@ def index(monkeypatch, tmp_path):
 
 @pytest.fixture
 def equip(tmp_path):
-    def run(*boards):
+    def run(*boards, model="m"):
         ledger, named = Ledger(tmp_path), {Device(f"b{n}"): board for n, board in enumerate(boards)}
         ledger.set_key([KEY])
         fleet = Fleet(named, named.get, ledger, wait_s=1)
-        Equipping(fleet, Wish(model="m"), cargo(tmp_path, METADATA), tmp_path).run()
+        Equipping(fleet, Wish(model=model), cargo(tmp_path, METADATA), tmp_path).run()
         return fleet.outcomes[0]
 
     return run
@@ -95,6 +97,13 @@ def test_a_bundle_is_made_once_for_each_kind_and_again_if_it_is_stale(equip, ind
     monkeypatch.setattr(wheels, "pins", (wheels.pins() | {"trio": "9"}).copy)
     equip(Board())
     assert len(made()) == 4
+
+
+def test_a_short_name_gets_torch_where_llama_cpp_cannot_be_had(equip, monkeypatch):
+    monkeypatch.setattr("meshd.fleet.llama_builds.LlamaBuilds.prepare", lambda *_: None)
+    outcome = equip(board := Board(kind="k"), model="qwen3-4b")
+    assert (outcome.error, board.requests["build"]["extra"]) == ("", "engine")
+    assert any("it gets torch" in warning for warning in outcome.warnings)
 
 
 def test_a_device_makes_the_bundle_if_this_machine_cannot(equip, index, tmp_path, monkeypatch):

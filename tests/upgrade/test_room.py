@@ -107,6 +107,12 @@ def test_a_restart_refuses_no_client(room):
     assert get(room["second"], "/mesh/peers")["self"]["epoch"] > epoch
 
 
+def test_a_question_starts_the_node_of_a_device_that_has_a_room(room):
+    background.stop(room["second"])
+    answered = meshd("ask", "hi", "--max-tokens", "4", MESHD_STATE_DIR=str(room["second"]), MESHD_URL="")
+    assert (answered.returncode, "started this device's node" in answered.stderr) == (0, True), answered.stderr
+
+
 def test_a_device_that_leaves_forgets_its_room(room):
     assert cli.run(["leave", "--state-dir", str(room["second"])]) == 0
     assert background.find(room["second"]) is None

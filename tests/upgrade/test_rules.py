@@ -1,6 +1,7 @@
 """Whose orders count, what a wheel may hold, and how a trial ends."""
 
 import contextlib
+import io
 import os
 import sys
 
@@ -8,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.cli import invite
 from meshd.config import Config, as_given
 from meshd.errors import UsageError
 from meshd.identity.state_folder import StateFolder
@@ -40,6 +42,22 @@ def test_the_owner_decides(tmp_path, joined, settings, keyed, refusal):
     consent.record(tmp_path, allowed=joined)
     found = consent.refusal(Config(state_dir=tmp_path, **settings), ADA, keyed=keyed)
     assert (refusal in found, bool(found)) == (True, bool(refusal))
+
+
+@pytest.mark.parametrize(
+    ("terminal", "typed", "at_boot", "allowed"),
+    [
+        (True, ["", ""], True, False),
+        (True, ["n", "y"], False, True),
+        (True, [], False, False),
+        (False, ["y"] * 2, False, False),
+    ],
+)
+def test_joining_asks_at_a_terminal_and_assumes_no_consent(tmp_path, monkeypatch, terminal, typed, *, at_boot, allowed):
+    monkeypatch.setattr(sys, "stdin", stdin := io.StringIO("".join(f"{line}\n" for line in typed)))
+    monkeypatch.setattr(stdin, "isatty", lambda: terminal)
+    assert invite._ask_the_owner(tmp_path, at_boot=None, allow_upgrades=None) == at_boot
+    assert consent.is_given(Config(state_dir=tmp_path)) == allowed
 
 
 def test_a_sender_is_named_by_its_id_and_not_by_a_name_that_anybody_can_take(tmp_path):
