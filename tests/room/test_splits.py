@@ -17,7 +17,7 @@ PROMPT, TOKENS = list(b"Once upon a time"), 40
 def test_two_replicas_share_an_answer_and_one_finishes_it_alone():
     want = list(reference(tuple(PROMPT), TOKENS, 8))
     with LocalRoom("hash:8,step_ms=40") as room:
-        room.add("e0", "--layers", "none", "--draft", "hash:right=87")
+        room.add("e0", "--capacity-mb", "0", "--draft", "hash:right=87")
         for name in ("n1", "n2"):
             room.add(name, "--layers", "0..8")
         room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
