@@ -167,6 +167,7 @@ class LlamaEmbedder:
         if self._context is None or self._context.tokens < tokens:
             self._close_context()
             size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
+            size += -size % _MOST_PACKED  # the library aborts unless its sequences divide the size
             at_once = _USUAL_TOKENS if self._in_pieces else size
             self._context = _PoolingContext(self._model, self._spec, size, at_once, self._most_packed, bias=self._bias)
         return self._context
