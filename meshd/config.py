@@ -544,26 +544,50 @@ class _Parser(argparse.ArgumentParser):
         raise UsageError(f"{message}; see meshd start --help")
 
 
+_HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
+    "everyday": "model join name http capacity_mb context keep_alive state_dir models_dir config",
+    "models and layers": "room_models layers target_replicas offline draft generation_config",
+    "engine": "device dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
+    "network": "mesh advertise advertise_http next mdns beacon",
+    "access": "mesh_key insecure_lan api_key_file open_read host_names allow_origin admit allow_upgrades upgrades_from",
+    "memory and queues": "kv_reserve max_sessions max_queue max_batch prefix_cache_mb prefix_cache_ttl cache_disk_mb",
+    "log": "event_log log_level log_time",
+}
+_DESCRIPTION: Final = """\
+Run this device's node in the foreground. Ctrl-C hands its work over and ends
+it; a second Ctrl-C ends it at once.
+
+examples:
+  meshd start --model smollm2-135m
+  meshd start --join 10.0.0.11:8091 --capacity-mb 4GB"""
+_EPILOG: Final = """\
+Each flag is also a key of meshd.toml (kv_reserve) and a variable
+(MESHD_KV_RESERVE). A flag wins over a variable, a variable over the file."""
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="meshd start",
-        description="Run this device's node in the foreground. Ctrl-C hands its work over and ends it;"
-        " a second Ctrl-C ends it at once.",
-        epilog="Each flag is also a key of meshd.toml (kv_reserve) and a variable (MESHD_KV_RESERVE)."
-        " A flag wins over a variable, a variable over the file.",
+        usage="meshd start [FLAGS]",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
         argument_default=argparse.SUPPRESS,
         allow_abbrev=False,
     )
-    for key, option in _FIELDS.items():
+    groups = {title: parser.add_argument_group(title) for title in (*_HELP_GROUPS, "tuning")}
+    titles = {key: title for title, keys in _HELP_GROUPS.items() for key in keys.split()}
+    for key in dict.fromkeys((*titles, *_FIELDS)):
+        option, group = _FIELDS[key], groups[titles.get(key, "tuning")]
         text = option.metadata["help"]
         plain = option.default is None or option.default in ((), "") or isinstance(option.default, bool)
         if not plain and "(default" not in text:
             text += f" (default: {option.default})"
         if key in _SWITCHES:
             on_off = "" if option.default is None else f" (default: {'on' if option.default else 'off'})"
-            parser.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text + on_off)
+            group.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text + on_off)
         else:
-            parser.add_argument(
+            group.add_argument(
                 flag_of(key),
                 dest=key,
                 action="append" if key == "model" else "store",
