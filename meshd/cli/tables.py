@@ -13,6 +13,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from meshd.cli.common import Json, Url, Watch, connect, everybody, show
+from meshd.cli.status import status_summary
 from meshd.doctor.layers import absent, summary
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
@@ -60,10 +61,15 @@ def routes(url: Url = None, watch: Watch = False, as_json: Json = False) -> None
         show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
 
-def status(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
+def status(
+    url: Url = None,
+    watch: Watch = False,
+    as_json: Json = False,
+    everything: Annotated[bool, typer.Option("--all", help="Print every field, such as the counters.")] = False,
+) -> None:
     """This node: its state, memory, work and warnings."""
     with connect(url, timeout_s=10) as room:
-        show(lambda: room.get("/status"), status_table, as_json=as_json, watch=watch)
+        show(lambda: room.get("/status"), status_table if everything else status_summary, as_json=as_json, watch=watch)
 
 
 def hive_verdict(document: Mapping[str, Any]) -> int:

@@ -1,0 +1,101 @@
+"""The short form of ``meshd status``: five lines, then one for each further model and each warning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from rich.console import RenderableType
+from rich.table import Column, Table
+from rich.text import Text
+
+Document = Mapping[str, Any]
+
+_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
+
+
+def status_summary(status: Document) -> RenderableType:
+    """Render ``/status`` for a person. Fields that an older node lacks are left out."""
+    models = status.get("models") or [status]
+    rows = [
+        ("node", _node(status)),
+        *(("model", _model(model, status)) for model in models),
+        ("engine", _engine(status)),
+        ("memory", _memory(status)),
+        ("work", _work(status)),
+        *(("warning", warning) for warning in status.get("warnings", ())),
+    ]
+    if str(beacon := status.get("beacon")).startswith("unavailable"):
+        rows.append(("warning", f"the beacon is {beacon}"))
+    table = Table(
+        Column(style="bold", no_wrap=True), Column(overflow="fold"), box=None, show_header=False, pad_edge=False
+    )
+    for label, line in rows:
+        table.add_row(label, Text(line))
+    return table
+
+
+def _node(status: Document) -> str:
+    return _listed(
+        f"{status['name']} is {_state(status)}",
+        status.get("version") and f"meshd {status['version']}",
+        status.get("uptime_s") and f"up for {_duration(status['uptime_s'])}",
+    )
+
+
+def _state(of: Document) -> str:
+    state = {"observer": "without layers", "failed": "out of order"}.get(of["state"], of["state"])
+    return f"{state} ({of['reason']})" if of.get("reason") else str(state)
+
+
+def _model(model: Document, status: Document) -> str:
+    if not model.get("model"):
+        return "none yet; `meshd run smollm2-135m` loads one"
+    layers, loading, pull = model.get("layers"), model.get("loading"), model.get("pull")
+    return _listed(
+        model["model"],
+        layers and f"layers {layers[0]}..{layers[1]}",
+        loading and f"loading layers {loading['layers'][0]}..{loading['layers'][1]} ({loading['progress']:.0%})",
+        pull and f"fetching ({pull['progress']:.0%})",
+        not (layers or loading or pull) and "no layers on this device",
+        model.get("reason") != status.get("reason") and model.get("reason"),
+    )
+
+
+def _engine(status: Document) -> str:
+    threads = (status.get("engine_info") or {}).get("threads")
+    if not status.get("engine"):
+        return "none running"
+    return _listed(f"{status['engine']} on {status.get('device') or 'cpu'}", threads and _count(threads, "thread"))
+
+
+def _memory(status: Document) -> str:
+    free, total = status.get("ram_free_mb", 0) / 1024, status.get("ram_total_mb", 0) / 1024
+    return _listed(
+        f"{free:.1f} of {total:.1f} GB free" if total else "not measured yet",
+        status.get("kv_total_mb") and f"conversations use {status.get('kv_used_mb', 0)} of {status['kv_total_mb']} MB",
+    )
+
+
+def _work(status: Document) -> str:
+    answers = max(status.get("in_flight", 0), status.get("kv_sessions", 0))  # a later stage owns no request
+    return _listed(
+        _count(answers, "answer") + " under way" if answers else "idle",
+        answers and status.get("tokens_per_s") and f"{status['tokens_per_s']:.1f} tokens/s",
+        status.get("queue_depth") and _count(status["queue_depth"], "step") + " waiting",
+        status.get("load1") is not None and f"system load {status['load1']:.1f}",
+        status.get("jammed") and "too busy for new work",
+        status.get("battery_pct") is not None and f"battery at {status['battery_pct']}%",
+    )
+
+
+def _listed(*parts: object) -> str:
+    return ", ".join(str(part) for part in parts if part)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def _duration(seconds: float) -> str:
+    return next((f"{seconds // size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")

@@ -1,0 +1,50 @@
+"""``meshd status`` for a person."""
+
+from meshd.cli import run
+from meshd.cli.common import console
+from meshd.cli.status import status_summary
+from tests.api.rig import Rig, served
+
+
+def lines(**status):
+    with console.capture() as shown:
+        console.print(status_summary({"name": "n1", "state": "ready", "layers": None, **status}))
+    return [" ".join(line.split()) for line in shown.get().splitlines()]
+
+
+def test_a_status_has_five_lines_and_all_has_the_rest(capsys):
+    with served(Rig()) as url:
+        assert run(["status", "--url", url]) == 0
+        short = capsys.readouterr().out
+        assert run(["status", "--all", "--url", url]) == 0
+    assert [line.split()[0] for line in short.splitlines()] == ["node", "model", "engine", "memory", "work"]
+    assert "tiny, layers 0.." in short
+    assert "recoveries=0" in capsys.readouterr().out
+
+
+def test_a_working_node_is_told_in_words():
+    node = {"version": "1.0", "uptime_s": 7300, "model": "a", "layers": [0, 15], "engine": "llama", "device": "cpu"}
+    memory = {"ram_free_mb": 1536, "ram_total_mb": 8192, "kv_used_mb": 3, "kv_total_mb": 300}
+    assert lines(**node, **memory, engine_info={"threads": 4}, kv_sessions=1, tokens_per_s=9.5, load1=2) == [
+        "node n1 is ready, meshd 1.0, up for 2 h",
+        "model a, layers 0..15",
+        "engine llama on cpu, 4 threads",
+        "memory 1.5 of 8.0 GB free, conversations use 3 of 300 MB",
+        "work 1 answer under way, 9.5 tokens/s, system load 2.0",
+    ]
+
+
+def test_progress_reasons_and_warnings_are_never_hidden():
+    models = [
+        {"model": "a", "loading": {"layers": [0, 4], "progress": 0.5}},
+        {"model": "b", "pull": {"progress": 0.25}},
+        {"model": "c", "reason": "too large"},
+    ]
+    shown = lines(state="draining", reason="battery", models=models, warnings=["[/x] slow"], beacon="unavailable: off")
+    assert shown[:4] == [
+        "node n1 is draining (battery)",
+        "model a, loading layers 0..4 (50%)",
+        "model b, fetching (25%)",
+        "model c, no layers on this device, too large",
+    ]
+    assert shown[-2:] == ["warning [/x] slow", "warning the beacon is unavailable: off"]
