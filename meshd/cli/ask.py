@@ -14,6 +14,7 @@ import typer
 
 from meshd.cli import own_node
 from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
+from meshd.cli.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
 from meshd.cli.failure import tell
 from meshd.cli.pictures import with_pictures
 from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
@@ -21,11 +22,7 @@ from meshd.client.answer import Content, Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
-
-# The limits of every node, so exceeding one is a usage error (tests/cli/test_usage.py compares them).
-MAX_TOKENS: Final = 1_000_000
-MAX_TEMPERATURE: Final = 10.0
-MAX_SEED: Final = 2**63 - 1
+from meshd.models.catalog import listed
 
 ASK_TOKENS: Final = 256
 CHAT_TEMPERATURE: Final = 0.7
@@ -48,15 +45,19 @@ Model = Annotated[
 ]
 ShowRoute = Annotated[bool, typer.Option("--show-route", "--verbose", help="Print which nodes computed the answer.")]
 
+_NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")  # quoted text, standard input, or an address
 _AFRESH: Final = "/new starts a new conversation"
 _BLOCK: Final = '"""'
 # Only Ollama's commands count with arguments: "/tmp is full" is a question.
-_COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)")
+_COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
 _HELP: Final = f"{_AFRESH}, /quit ends, Ctrl-C stops an answer; several lines go between {_BLOCK} and {_BLOCK}"
 
 
 def ask(
-    prompt: Annotated[str, typer.Argument(help="The question, which may name picture files; - reads standard input.")],
+    words: Annotated[
+        list[str],
+        typer.Argument(metavar="PROMPT", help="The question, which may name picture files; - reads standard input."),
+    ],
     url: Url = None,
     max_tokens: MaxTokens = ASK_TOKENS,
     temperature: Temperature = 0.0,
@@ -67,6 +68,7 @@ def ask(
     model: Model = None,
 ) -> None:
     """Ask one question and print the answer as it comes. If the node dies, it continues at a peer or the next --url."""
+    prompt = _question(words)
     text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
     if not (text if raw else text.strip()):  # usually an empty variable or file in a script
         raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: there is nothing to answer")
@@ -87,6 +89,13 @@ def ask(
         typer.echo(route_line(final), err=True)
 
 
+def _question(words: Sequence[str]) -> str:
+    """Join a question that was typed without quotes. Refuses words that were probably meant as a model or a node."""
+    if len(words) > 1 and (listed(words[0]) or any(_NO_PLAIN_WORD.search(word) for word in words)):
+        raise UsageError("put the whole question into quotes; give a model as --model NAME, a node as --url ADDRESS")
+    return " ".join(words)
+
+
 def chat(
     url: Url = None,
     max_tokens: MaxTokens = 1024,
@@ -94,7 +103,7 @@ def chat(
     system: System = None,
     model: Model = None,
 ) -> None:
-    """Have a conversation. Ctrl-C stops an answer, /new starts a new conversation, /quit or Ctrl-D ends."""
+    """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
     room, first = _connect(url)
     with room:
         converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model or first})
@@ -113,33 +122,40 @@ def opening(system: str | None) -> list[Message]:
 
 
 def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
-    """Read questions and print answers until the user ends. Ollama's /bye and /clear work; its other commands print help."""
+    """Read questions and print answers until the user ends."""
     if sys.stdout.isatty():
         with suppress(ImportError):  # Windows' console edits lines by itself
             importlib.import_module("readline")
-    messages = list(start)
+    talk = Conversation(start, body, show_route=show_route)
     while (said := _next_message()) not in ("/quit", "/bye", "/exit"):
-        if said in ("/new", "/clear"):
-            messages = list(start)
-        elif _COMMAND.fullmatch(said):
-            command = said.split()[0]
-            typer.echo(_HELP if command in ("/help", "/?") else f"{command} does nothing here. {_HELP}", err=True)
-        elif said:
-            try:
-                reply(room, messages, with_pictures(said), body, show_route=show_route, inline=sys.stdin.isatty())
-            except KeyboardInterrupt:
-                typer.echo(" [stopped]")
-            except MeshdError as error:
-                if not sys.stdin.isatty():  # a script needs the exit status
-                    raise
-                full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
-                tell(f"{error.message}; {_AFRESH}" if full else error.message)
+        try:
+            if said in ("/new", "/clear"):
+                talk.clear()
+            elif _COMMAND.fullmatch(said):
+                typer.echo(talk.obey(said) or _help_for(said), err=True)
+            elif said:
+                asked = with_pictures(said)
+                reply(room, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
+        except KeyboardInterrupt:
+            typer.echo(" [stopped]")
+        except MeshdError as error:
+            if not sys.stdin.isatty():  # a script needs the exit status
+                raise
+            full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
+            tell(f"{error.message}; {_AFRESH}" if full else error.message)
+
+
+def _help_for(command: str) -> str:
+    words = command.split()
+    if words[0] in ("/help", "/?") or command in ("/set", "/show"):
+        return f"{_HELP}\n{COMMANDS}"
+    return f"{' '.join(words[:2])} does nothing here. {_HELP}; /help lists more"
 
 
 def _next_message() -> str:
     try:
         said = typed(lambda _: input("> ")).strip()
-        if not said.startswith(_BLOCK):
+        if not said.removeprefix("/set system ").startswith(_BLOCK):
             return said
         while said.count(_BLOCK) < 2:
             said += "\n" + typed(lambda _: input(". "))

@@ -21,8 +21,8 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from meshd.cli.ask import MAX_TOKENS
 from meshd.cli.common import Json, Url, connect, console, everybody
+from meshd.cli.conversation import MAX_TOKENS
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 

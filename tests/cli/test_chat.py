@@ -127,8 +127,36 @@ def test_only_a_live_peers_own_address_gets_the_key():
 
 def test_ollamas_commands_with_arguments_are_no_questions(monkeypatch, capsys):
     rig = Rig(FakeChain(tuple(b"yes")))
-    assert talk("/set parameter temperature 0\n/show info\n/tmp is full\n", rig, monkeypatch, person=True) == 0
+    assert talk("/set wordwrap\n/show info\n/tmp is full\n", rig, monkeypatch, person=True) == 0
     told = capsys.readouterr().err
     assert told.count("/quit ends") == 2
-    assert "/set does nothing here" in told
+    assert "/set wordwrap does nothing here" in told
     assert [bytes(request.prompt) for request in rig.chain.requests] == [b"user: /tmp is full\nassistant: "]
+
+
+def test_a_system_message_is_set_in_mid_chat_and_outlasts_a_new_conversation(monkeypatch, capsys):
+    rig = Rig(FakeChain(tuple(b"yes")))
+    typed = 'a\n/set system Be brief.\nb\n/set system """Be\nkind."""\n/new\n/show system\nc\n/set system\n/new\nd\n'
+    assert talk(typed, rig, monkeypatch, person=True) == 0
+    assert "Be\nkind.\n" in capsys.readouterr().err
+    _, second, third, fourth = (bytes(request.prompt) for request in rig.chain.requests)
+    assert second.startswith(b"system: Be brief.\nuser: a\n")
+    assert (third, fourth) == (b"system: Be\nkind.\nuser: c\nassistant: ", b"user: d\nassistant: ")
+
+
+def test_a_parameter_is_set_and_a_wrong_value_changes_nothing(monkeypatch, capsys):
+    settings = ("num_predict 2", "max_tokens 0", "temperature nan", "seed 1.5", "mirostat 1", "seed")
+    typed = "".join(f"/set parameter {setting}\n" for setting in settings) + "/set verbose\n/show parameters\nwho?\n"
+    assert talk(typed, Rig(FakeChain(tuple(b"yes yes"))), monkeypatch, person=True) == 0
+    said = capsys.readouterr()
+    assert "cut after 2 tokens" in said.out
+    assert said.err.count("meshd: ") == 5
+    assert "temperature 0.7\nmax_tokens 2\n" in said.err
+    assert "tokens/s" in said.err
+
+
+def test_a_question_needs_no_quotes():
+    rig = Rig(FakeChain(tuple(b"yes")))
+    with served(rig) as url:
+        assert run(["ask", "why", "is", "it", "10:30", "--max-tokens", "3", "--url", url]) == 0
+    assert bytes(rig.chain.requests[0].prompt) == b"user: why is it 10:30\nassistant: "

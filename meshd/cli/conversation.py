@@ -1,0 +1,71 @@
+"""The messages and settings of a chat in the terminal, and the commands ``/set`` and ``/show``, spelt as in Ollama."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from meshd.client.answer import Message
+from meshd.errors import UsageError
+
+# The limits of every node, so exceeding one is a usage error (tests/cli/test_usage.py compares them).
+MAX_TOKENS: Final = 1_000_000
+MAX_TEMPERATURE: Final = 10.0
+MAX_SEED: Final = 2**63 - 1
+
+_PARAMETERS: Final[dict[str, tuple[type[float], float, float]]] = {  # the type, the least and the greatest value
+    "temperature": (float, 0, MAX_TEMPERATURE),
+    "max_tokens": (int, 1, MAX_TOKENS),
+    "seed": (int, -MAX_SEED - 1, MAX_SEED),
+}
+COMMANDS: Final = f"""\
+/set system TEXT            set the system message; without TEXT, remove it
+/set parameter NAME VALUE   set one of: {", ".join(_PARAMETERS)}
+/set verbose, /set quiet    show or hide each answer's route and speed
+/show system, /show parameters"""
+
+
+class Conversation:
+    """What a chat sends with the next question."""
+
+    def __init__(self, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool) -> None:
+        self.messages, self.body, self.show_route = list(start), dict(body), show_route
+
+    def clear(self) -> None:
+        """Forget all but the system message."""
+        self.messages = self._system()
+
+    def obey(self, command: str) -> str | None:
+        """Carry out a command and return what to tell the user; None if there is no such command. Raises UsageError."""
+        match command.split(maxsplit=2):
+            case ["/set", "system", *text]:
+                turns = self.messages[len(self._system()) :]
+                self.messages = [{"role": "system", "content": text[0]}, *turns] if text else turns
+                return f"the system message is {'set' if text else 'removed'}"
+            case ["/set", "parameter", *setting]:
+                return self._set_parameter("".join(setting).split())
+            case ["/set", "verbose" | "quiet" as word]:
+                self.show_route = word == "verbose"
+                return f"route and speed are {'shown' if self.show_route else 'hidden'}"
+            case ["/show", "system"]:
+                return next((str(message["content"]) for message in self._system()), "there is no system message")
+            case ["/show", "parameters"]:
+                return "\n".join(f"{name} {self.body[name]}" for name in _PARAMETERS if self.body.get(name) is not None)
+            case _:
+                return None
+
+    def _system(self) -> list[Message]:
+        return [message for message in self.messages[:1] if message["role"] == "system"]
+
+    def _set_parameter(self, words: Sequence[str]) -> str:
+        if len(words) != 2 or (name := words[0].replace("num_predict", "max_tokens")) not in _PARAMETERS:
+            raise UsageError(f"/set parameter takes one of {', '.join(_PARAMETERS)}, and then its value")
+        kind, low, high = _PARAMETERS[name]
+        try:
+            value = kind(words[1])
+        except ValueError:
+            value = None
+        if value is None or not low <= value <= high:
+            raise UsageError(f"{words[0]} takes a {'whole ' if kind is int else ''}number from {low} to {high}")
+        self.body[name] = value
+        return f"{words[0]} is now {value}"
