@@ -24,6 +24,8 @@ PLACED = pytest.StashKey[bool]()
 
 # No node of a test changes the environment of the tests, or asks GitHub for an archive.
 os.environ.update(MESHD_INSTALL_ENGINE="false", MESHD_LLAMA_MIRROR="http://127.0.0.1:1")
+# Nor does a pull find the models that other programs have on this machine.
+os.environ.update(HF_HUB_CACHE=str(ROOT / "build/no-hub-cache"), OLLAMA_MODELS=str(ROOT / "build/no-ollama"))
 
 # On a busy machine neither the drawing of an example nor the example has a time that says anything.
 settings.register_profile("meshd", deadline=None, suppress_health_check=[HealthCheck.too_slow])

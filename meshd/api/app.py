@@ -61,7 +61,9 @@ from meshd.errors import (
     StageUnavailable,
 )
 from meshd.inference.text.text import TemplateFacts
+from meshd.models.catalog import is_short_name
 from meshd.models.names import find_model, nearest_model
+from meshd.models.typed_names import label
 from meshd.vocabulary import is_model_name
 
 _Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
@@ -72,6 +74,7 @@ LOOK_S = 0.25
 _ON_ITS_WAY = ("starting", "loading", "proving")
 _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
+TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
 _MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 
@@ -283,13 +286,15 @@ class App:
                     asked, meant = request.later(trio.current_time() - began), self._meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
                     if (local := self._local(meant)) and (own := owner(local, request.tenant)):
+                        typed = request.headers.get(TYPED_MODEL, model) if request.passed_on else model
+                        own = replace(own, spec=replace(own.spec, name=label(own.spec.name, typed)))
                         require_task(own, task)
                         read, ignored = (fields, []) if task else read_parameters(fields, dialect, own.text.template)
                         named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])
                         async with nullcontext() if task is None else local.using(keep_s, left_s):
                             return await run(read, own, local, request.later(trio.current_time() - began), way_out)
                     try:
-                        return await self._pass_on(asked, way_out, meant, left_s)
+                        return await self._pass_on(self._in_full(asked, fields, meant), way_out, meant, left_s)
                     except (NoOtherEntry, StageUnavailable):
                         if (
                             request.passed_on
@@ -321,6 +326,15 @@ class App:
 
     async def _wake(self, model: str, deadline_s: float | None) -> str:
         return await self._on_demand.wake(model, deadline_s) if self._on_demand else model
+
+    def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
+        """Return the request with the room's name in place of a short one, which an older node may not know."""
+        typed = fields.text("model")
+        name = next((hive.model for hive in self._hives() if meant in (hive.model, hive.digest)), typed)
+        if name == typed or not is_short_name(typed):
+            return request
+        headers = {**request.headers, TYPED_MODEL: typed}
+        return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
         """Forward the request: this node has no tokenizer, or serves another model."""
@@ -440,7 +454,9 @@ class App:
         return json_response({"models": [card.tag() for card in await self._cards()]})
 
     async def _ollama_ps(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.running() for card in self._served_cards() if card.hive.whole]})
+        return json_response(
+            {"models": [card.running() for card in self._labelled(self._served_cards()) if card.hive.whole]}
+        )
 
     async def _ollama_show(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
@@ -469,7 +485,12 @@ class App:
     async def _cards(self) -> list[ModelCard]:
         """Return all that apps may ask for, the loaded models first."""
         known = await self._on_demand.known() if self._on_demand else ()
-        return sorted(with_known(self._served_cards(), known, self._created), key=lambda card: not card.hive.whole)
+        cards = with_known(self._served_cards(), known, self._created)
+        return sorted(self._labelled(cards), key=lambda card: not card.hive.whole)
+
+    def _labelled(self, cards: list[ModelCard]) -> list[ModelCard]:
+        shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
+        return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
 
     async def _card(self, name: str) -> ModelCard:
         """Raises ModelNotFound."""

@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import trio
 from msgspec import Meta
 
-from meshd.api.app import App
+from meshd.api.app import TYPED_MODEL, App
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
@@ -46,7 +46,7 @@ from meshd.vocabulary import NodeId
 
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
 # The owning entry needs no other headers.
-_FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat")
+_FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL)
 _WIDENED: Final = ("top_k", "max_tokens", "max_completion_tokens")  # older entries refuse -1 as out of range
 
 

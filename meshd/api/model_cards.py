@@ -34,6 +34,11 @@ class ModelCard:
     known: KnownModel | None = None
     held_context: int = 0  # what other nodes say that they hold
     sees: bool = False  # it takes pictures
+    typed: str = ""  # the short name that a user gave it
+
+    @property
+    def name(self) -> str:
+        return self.typed or self.hive.model
 
     @property
     def _context(self) -> int | None:
@@ -43,20 +48,22 @@ class ModelCard:
         """What ``/v1/models`` has beside the model's identity. Clients look for the context under several names."""
         name = self.hive.model
         return {
+            "id": self.name,
             "created": self.created,
-            "aliases": [HUB_NAMES[name]] if name in HUB_NAMES else [],
+            "aliases": [alias for alias in (name, HUB_NAMES.get(name)) if alias not in (None, self.name)],
+            **({"full_name": name} if name != self.name else {}),
             **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self._context),
             **({"task": self.hive.task} if self.hive.task else {}),
             "type": "model",
-            "display_name": name,
+            "display_name": self.name,
             "created_at": timestamp(self.created),
         }
 
     def tag(self) -> dict[str, Any]:
         """An entry of ``/api/tags``."""
         return {
-            "name": self.hive.model,
-            "model": self.hive.model,
+            "name": self.name,
+            "model": self.name,
             "modified_at": timestamp(self.created),
             "size": self.spec.weight_bytes(self.spec.whole)
             if self.spec

@@ -120,6 +120,10 @@ class OnDemand(Protocol):
 
     async def known(self) -> Sequence[KnownModel]: ...
 
+    def shown_names(self, names: Sequence[str]) -> dict[str, str]:
+        """What apps are shown for each of the room's names: the short name that a user typed for it, else itself."""
+        ...
+
     def rows(self) -> list[dict[str, Any]]:
         """The models of ``GET /mesh/models``."""
         ...

@@ -27,7 +27,9 @@ from meshd.cli import (
     models,
     plan,
     run_model,
+    search,
     service,
+    show,
     tables,
     upgrade,
     verify,
@@ -39,7 +41,7 @@ _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
     "up": "meshd start",
     "update": "meshd upgrade",
     "log": "meshd logs",
-    "show": "meshd models",
+    "find": "meshd search WORDS",
     "create": "meshd pull FILE",
     "unload": "meshd stop MODEL",
     "nodes": "meshd peers",
@@ -87,6 +89,8 @@ def _start() -> None:
 
 
 app.command("run", short_help="Download a model, load it and chat.")(run_model.run)
+app.command("search", short_help="Find models, and see which fit the room.")(search.search)
+app.command("show", short_help="A model's size, context, capabilities and licence.")(show.show)
 app.command("list")(loaded.list_models)
 app.command("ls", hidden=True)(loaded.list_models)
 app.command("ps")(loaded.ps)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Set
 from dataclasses import dataclass
 
 from meshd.errors import DoesNotFit, LocalError
-from meshd.models.catalog import CATALOG
+from meshd.models.catalog import CATALOG, ListedModel
 from meshd.models.names import find_model
 from meshd.vocabulary import MB
 
@@ -37,22 +37,27 @@ def size_text(mb: float) -> str:
 
 
 def choices(means: Means, served: Iterable[str], stored: Iterable[tuple[str, int, str]]) -> list[ModelChoice]:
-    """The room's models, this device's (name, MB, engine), then the rest of the catalog."""
-    here = {name: _choice(means, name, mb, engine, "downloaded") for name, mb, engine in stored}
+    """The room's models, this device's (name, MB, engine), then the other models that the catalog recommends."""
+    here = {name: choice(means, name, mb, engine, "downloaded") for name, mb, engine in stored}
     found = {
         name: ModelChoice(name, here[name].size_mb if name in here else None, True, "the room", "served now")
         for name in served
     }
     found |= {name: choice for name, choice in here.items() if name not in found}
     for row in CATALOG:
-        if find_model(row.name, found) is None:
-            gguf = means.engines != {"torch"}
-            mb, engine = (row.gguf_mb, "llama") if gguf else (row.checkpoint_mb, "torch")
-            found[row.name] = _choice(means, row.name, mb, engine, row.note)
+        if row.note and find_model(row.name, found) is None:
+            found[row.name] = listed_choice(means, row)
     return list(found.values())
 
 
-def _choice(means: Means, name: str, mb: int, engine: str, note: str) -> ModelChoice:
+def listed_choice(means: Means, row: ListedModel) -> ModelChoice:
+    """A model of the catalog, in the format that its short name selects on this device."""
+    gguf = means.engines != {"torch"} or not row.checkpoint_mb
+    return choice(means, row.name, row.gguf_mb if gguf else row.checkpoint_mb, "llama" if gguf else "torch", row.note)
+
+
+def choice(means: Means, name: str, mb: int, engine: str, note: str) -> ModelChoice:
+    """Whether weights of this size run here."""
     if mb > means.room_mb:
         return ModelChoice(name, mb, False, f"{size_text(mb - means.room_mb)} short", note)
     if engine not in means.engines:

@@ -18,8 +18,9 @@ _EXAMPLES: Final[Mapping[str, tuple[str, str, Mapping[str, object]]]] = {
 
 
 def tasks_in(room: Client) -> dict[str, str]:
-    """The room's models that do not chat, each with its task."""
-    return {model["id"]: model["task"] for model in room.get("/v1/models")["data"] if model.get("task")}
+    """The room's models that do not chat, under all their names, each with its task."""
+    models = (model for model in room.get("/v1/models")["data"] if model.get("task"))
+    return {name: model["task"] for model in models for name in (model["id"], *model.get("aliases", ()))}
 
 
 def use(room: Client, url: str, name: str, task: str, text: object) -> None:

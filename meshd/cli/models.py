@@ -25,14 +25,15 @@ from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, Usage
 from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, engine_of
-from meshd.models.catalog import name_to_pull
+from meshd.models.catalog import is_short_name, name_to_pull
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.manifest import as_dtype, read_manifest
-from meshd.models.names import ascii_name
+from meshd.models.names import ascii_name, without_host
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore, StoredModel
+from meshd.models.typed_names import label, note_typed
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
 
 if TYPE_CHECKING:
@@ -89,13 +90,15 @@ def pull(
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
         raise
+    if is_short_name(without_host(name)):
+        note_typed(store.root, model.name, name)
     if note := uncut_note(model.spec, model.stride):
         typer.echo(note, err=True)
     if as_json:
         typer.echo(json.dumps(document_of(model)))
     else:
         typer.echo(
-            f"{model.name} {model.spec.num_layers} layers {model.disk_bytes // MB} MB digest {model.spec.digest}"
+            f"{label(model.name, name)} {model.spec.num_layers} layers {model.disk_bytes // MB} MB digest {model.spec.digest}"
         )
 
 

@@ -58,7 +58,8 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, without_host
-from meshd.vocabulary import MB, is_model_name
+from meshd.models.typed_names import label, note_typed
+from meshd.vocabulary import MB, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
@@ -99,17 +100,19 @@ def run(
             return
         if name and name.isdigit():
             name = _numbered(launch.choices()).get(name, name)
+        given = name
         try:
-            room, name = launch.serve(name, here=here)
+            room, name = launch.serve(given, here=here)
         except UsageError as error:
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
             raise
+        shown = label(name, given or name)
         if not url:
             folder = state_dir(state)
             room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
         if task := embedders.tasks_in(room).get(name):
-            embedders.use(room, launch.url, name, task, asked)
+            embedders.use(room, launch.url, shown, task, asked)
             return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
@@ -123,10 +126,10 @@ def run(
         if asked:
             ask.reply(room, messages, asked, body, show_route=show_route)
         elif _at_terminal():
-            _note(f"{name} is ready. /help lists the commands, Ctrl-D ends the chat")
+            _note(f"{shown} is ready. /help lists the commands, Ctrl-D ends the chat")
             ask.converse(room, messages, body, show_route=show_route)
         else:
-            _note(f"{name} is ready")
+            _note(f"{shown} is ready")
 
 
 def _note(text: str) -> None:
@@ -158,11 +161,6 @@ def _is_path(text: str) -> bool:
     return bool(re.match(r"(~|\.{1,2}|[A-Za-z]:)[/\\]|/.*\.gguf$", text)) or os.path.exists(text)  # noqa: PTH110  never raises
 
 
-def _is_model_here(text: str) -> bool:
-    """Whether a GGUF file or a model's folder is meant, although the text could be a model's name too."""
-    return os.path.isfile(text if text.lower().endswith(".gguf") else f"{text}/config.json")  # noqa: PTH113  never raises
-
-
 def _has_input() -> bool:
     """Whether reading stdin would return. ssh and process managers leave it open and send nothing."""
     with suppress(OSError, ValueError):  # Windows cannot test a pipe, so it is read
@@ -192,7 +190,7 @@ def _offer(launch: Launch, *, as_json: bool) -> str | None:
     if means.engines == {"torch"}:
         typer.echo("After `meshd install gguf` most of these take a third of the memory.")
     if not (_at_terminal() and sys.stdout.isatty()):
-        typer.echo("`meshd run MODEL` starts one; so does org/name of any model on huggingface.co.")
+        typer.echo("`meshd run MODEL` starts one. `meshd search WORDS` finds more, also on huggingface.co.")
         return None
     numbered = {"": _first(found), **_numbered(found)}
     try:
@@ -257,6 +255,8 @@ class Launch:
             if not running and self._room is not None:
                 background.stop(self._folder)
             raise
+        if given is not None and not self._foreign:
+            note_typed(self._store.root, wanted, given)
         room = self._room or self._start()
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
@@ -311,12 +311,12 @@ class Launch:
         """The room's name for a model that no node serves, but one has on its disk."""
         if self._room is None or (listed := listed_in(self._room)) is None:
             return None
-        known = [model["id"] for model in self._room.get("/v1/models")["data"]]
+        known = [model.get("full_name", model["id"]) for model in self._room.get("/v1/models")["data"]]
         return find_model(name, [each for each in known if listed.get(each, {}).get("state") != "failed"])
 
     def _obtain(self, given: str) -> tuple[str, str]:
         """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
-        from meshd.models.sources import recognise
+        from meshd.models.sources import is_on_disk
 
         if is_hash_model(given):
             parse_hash_model(given)
@@ -324,7 +324,7 @@ class Launch:
         base, at, dtype = given.rpartition("@")
         base, suffix = (base, at + dtype.lower()) if at and dtype.lower() in SAFETENSORS else (given, "")
         served = room_models(self._peers())
-        named = is_model_name(ascii_name(without_host(base))) and not _is_model_here(base)
+        named = is_model_name(ascii_name(without_host(base))) and not is_on_disk(base)
         if named and (name := find_model(base + suffix, served)):
             return name, ""
         means = self.means()
@@ -341,16 +341,8 @@ class Launch:
             return name, ""
         pulled = model is None
         if model is None:
-            source = recognise(base, known=[*served, *self._store.names()])
-            means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
-            if (row := listed(base)) is not None:  # refuse without a network
-                gguf = not suffix and means.engines != {"torch"}
-                self._accept(base, gguf, (row.gguf_mb if gguf else row.checkpoint_mb) * MB)
-            if self._settings.offline and not source.local:
-                raise LocalError(
-                    f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`"
-                )
             wanted = base + suffix if listed(base) else base
+            self._check_source(wanted, means, [*served, *self._store.names()])
             model = models.fetch(wanted, self._store, accept=partial(self._accept, base), reuse=True)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.means(), engine), model.name, engine)
@@ -360,6 +352,23 @@ class Launch:
         if suffix:
             return model.name + suffix, ""
         return next(twins, model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
+
+    def _check_source(self, given: str, means: Means, known: Sequence[str]) -> None:
+        """Refuse, without a network, a model that has no source or cannot run here."""
+        from meshd.models.other_stores import find_elsewhere
+        from meshd.models.sources import is_on_disk, recognise
+
+        base = stored_name(given)
+        found = None if is_on_disk(given) else find_elsewhere(given, quantised=means.engines != {"torch"})
+        local = found.gguf if found else recognise(given, known=known).local
+        means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
+        if found is not None and found.gguf:
+            self._accept(base, True, found.size_bytes)
+        elif (row := listed(base)) is not None:
+            gguf = not row.checkpoint_mb or (base == given and means.engines != {"torch"})
+            self._accept(base, gguf, row.size_mb(gguf=gguf) * MB)
+        if self._settings.offline and not local:
+            raise LocalError(f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`")
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Refuse a download that could not be run, after adding the engine for one that fits."""

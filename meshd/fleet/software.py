@@ -43,7 +43,8 @@ def engines_of(models: str) -> set[str]:
 def _engine_shown(name: str) -> str:
     if name.startswith("hash:"):
         return "hash"
-    return "llama" if _GGUF_NAME.search(name) else "either" if listed(name) else ""
+    row = listed(name)
+    return "llama" if _GGUF_NAME.search(name) or (row and not row.checkpoint_mb) else "either" if row else ""
 
 
 def engine_of(models: str) -> str:

@@ -19,9 +19,11 @@ from meshd.hosting import model
 from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.stock import Stock, describe
+from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
 from meshd.models.store import LocalModel
+from meshd.models.typed_names import note_typed
 from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
 from meshd.room_list.service import ListService, wall_us
 from meshd.sharing.fetch import Fetcher
@@ -121,6 +123,8 @@ class ListEditor:
             with addition.scope:
                 found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
                 addition.model = found or await self._pull(given, addition)
+                if is_short_name(given):
+                    await trio.to_thread.run_sync(note_typed, self._stock.store.root, addition.model.name, given)
                 self._list(addition.model, ask=addition.ask, join=True)
             if addition.model is None:
                 raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")

@@ -27,8 +27,11 @@ from meshd.hosting.load_stage import election_settings
 from meshd.hosting.model import footprint_of
 from meshd.hosting.serving import rooms_digest
 from meshd.hosting.stock import Stock
+from meshd.models.names import find_model
+from meshd.models.typed_names import label
 from meshd.room_list.messages import (
     INSTALLING,
+    MAX_LISTED,
     REASON_CHARS,
     STOPPED,
     KnownModel,
@@ -109,7 +112,15 @@ class ListFollower:
     def report(self) -> None:
         """Bring up to date what this node says of itself."""
         pulled = self.pulled() if self._config.follows_room else ()
-        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, self._expected.tokens))
+        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, self._expected.tokens, self._typed()))
+
+    def _typed(self) -> dict[str, str]:
+        """The names that were typed on this device. Those of the node's settings win."""
+        typed, served = dict(self._stock.typed), [stored_name(host.name) for host in self._hosts if host.name]
+        for given in map(stored_name, self._config.models):
+            if (name := find_model(given, served)) and (name in typed or label(name, given) != name):
+                typed[name] = label(name, given)
+        return dict(list(typed.items())[-MAX_LISTED:])
 
     def pulled(self) -> tuple[KnownModel, ...]:
         """The models that the store has whole, and is not about to delete."""

@@ -12,6 +12,7 @@ import trio
 from meshd.errors import MeshdError, ModelRefused
 from meshd.models.manifest import as_dtype
 from meshd.models.store import LocalModel, ModelStore
+from meshd.models.typed_names import read_typed
 from meshd.room_list.messages import MAX_LISTED, KnownModel
 
 READ_S: Final = 1.0
@@ -45,12 +46,14 @@ class _Reading:
 
 
 class Stock:
-    """``digests``: the files that each name means; None until the store is read. ``whole``: the models that lack no layer."""
+    """``digests``: the files that each name means; None until the store is read. ``whole``: the models that lack no layer.
+    ``typed``: see `read_typed`."""
 
     def __init__(self, store: ModelStore) -> None:
         self.store = store
         self.digests: Mapping[str, str] | None = None
         self.whole: tuple[KnownModel, ...] = ()
+        self.typed: Mapping[str, str] = {}
         self._shown = self._last = _Reading({}, None, {})
         self._reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
 
@@ -84,6 +87,7 @@ class Stock:
     def _read(self) -> _Reading:
         """A reading that comes too late is kept for the next call. New layers of a model change only the root's time."""
         root, digests = self.store.root, self.store.digests()
+        self.typed = read_typed(root)
         changed_at = root.stat().st_mtime_ns if digests else None
         if (digests, changed_at) != (self._last.digests, self._last.changed_at):
             whole = {}

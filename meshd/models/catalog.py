@@ -1,4 +1,4 @@
-"""The models that have a short name. Each comes from its makers' repository on the hub, and needs no account. Pure.
+"""The models that have a short name, as ``catalog.toml`` lists them. None needs an account on the hub.
 
 It needs only the standard library, because `mass-equip` reads it where nothing is installed.
 """
@@ -6,67 +6,94 @@ It needs only the standard library, because `mass-equip` reads it where nothing 
 from __future__ import annotations
 
 import re
+import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
+from importlib import resources
 from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
-_DRAFT_SHARE: Final = 0.2  # a larger draft model costs more time than its guesses save
 
 
 @dataclass(frozen=True, slots=True)
 class ListedModel:
-    """A row of the catalog. The GGUF is ``quantisation`` in ``REPOSITORY-GGUF`` if that is ``published``, and else is made
-    of the checkpoint. Sizes are in MB (2^20)."""
+    """A row of the catalog. Sizes are those of the weights, in MB (2^20). A fact that is not known is 0 or empty."""
 
     name: str
-    repository: str
-    checkpoint_mb: int
-    quantisation: str
+    repository: str  # of the GGUF, unless the row has a `checkpoint_mb`
     gguf_mb: int
-    note: str
-    published: bool = True
+    capabilities: Sequence[str]  # in the words of Ollama's /api/show
+    quantisation: str = ""  # none for an embedder's checkpoint, which always becomes a GGUF of 16 bits
+    checkpoint_mb: int = 0  # the repository has 16-bit files for torch, and the GGUF is in REPOSITORY-GGUF
+    published: bool = True  # false: there is no REPOSITORY-GGUF, so the GGUF is made of the checkpoint
+    aliases: Sequence[str] = ()
+    context: int = 0
+    licence: str = ""  # as the hub spells it
+    draft: str = ""  # the short name of a model with the same vocabulary and at most a fifth of the size
+    note: str = ""  # `meshd run` offers the models that have one
+    tried: bool = False  # its real weights were run
+
+    @property
+    def title(self) -> str:
+        """The model's own name in lower case, whoever has quantised it: ``llama-3.2-3b-instruct``."""
+        return title_of(self.repository)
 
     def is_in(self, name: str) -> bool:
         """Whether a stored name, of any maker or quantisation, is one of this model."""
-        return self.repository.partition("/")[2].lower() in name.lower()
+        return self.title in name.lower() or listed(name) is self
+
+    def size_mb(self, *, gguf: bool) -> int:
+        """The size of the GGUF, or of the checkpoint if that is wanted and listed."""
+        return self.gguf_mb if gguf else self.checkpoint_mb or self.gguf_mb
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
-        """The names of the makers' GGUF, if there is one, and of one that meshd made."""
-        made = f"{self.repository}:{quantisation}"
-        return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", made) if self.published else (made,)
+        """The names of the published GGUF, if there is one, and of one that meshd made."""
+        own = f"{self.repository}:{quantisation}" if quantisation else self.repository
+        beside = self.checkpoint_mb and self.published
+        return (f"{self.repository}{GGUF_SUFFIX}:{quantisation}", own) if beside else (own,)
 
 
-CATALOG: Final = (
-    ListedModel(
-        BUILT_IN, "HuggingFaceTB/SmolLM2-135M-Instruct", 257, "Q4_K_M", 101, "for a first try", published=False
-    ),
-    ListedModel("smollm2-360m", "HuggingFaceTB/SmolLM2-360M-Instruct", 690, "Q8_0", 369, "simple English"),
-    ListedModel("qwen2.5-0.5b", "Qwen/Qwen2.5-0.5B-Instruct", 940, "Q4_K_M", 469, "many languages"),
-    ListedModel("qwen3-0.6b", "Qwen/Qwen3-0.6B", 1430, "Q8_0", 610, "reasons, calls tools"),
-    ListedModel("smollm2-1.7b", "HuggingFaceTB/SmolLM2-1.7B-Instruct", 3264, "Q4_K_M", 1007, "good English"),
-    ListedModel("qwen3-1.7b", "Qwen/Qwen3-1.7B", 3880, "Q8_0", 1750, "for small boards"),
-    ListedModel("qwen3-4b", "Qwen/Qwen3-4B", 7670, "Q4_K_M", 2382, "for everyday questions"),
-    ListedModel("qwen3-8b", "Qwen/Qwen3-8B", 15_620, "Q4_K_M", 4795, "for code and agents"),
-    ListedModel("qwen3-14b", "Qwen/Qwen3-14B", 28_170, "Q4_K_M", 8585, "slow without a GPU"),
-    ListedModel("qwen3-30b-a3b", "Qwen/Qwen3-30B-A3B", 58_240, "Q4_K_M", 17_697, "computes 3B per token"),
+CATALOG: Final = tuple(
+    ListedModel(**row)
+    for row in tomllib.loads(resources.files("meshd.models").joinpath("catalog.toml").read_text("utf-8"))["model"]
 )
+
+
+@lru_cache(maxsize=512)
+def _plain(name: str) -> str:
+    return re.sub(r"-(instruct|it)$", "", re.sub(r"[:_]", "-", name.lower().removesuffix(":latest")))
 
 
 def listed(given: str) -> ListedModel | None:
     """The row for a short name in any usual spelling: ``qwen3-30b-a3b``, ``Qwen3_30B``, Ollama's ``qwen3:30b``."""
-    name = re.sub(r"[:_]", "-", given.lower().removesuffix(":latest")).removesuffix("-instruct")
-    return next((row for row in CATALOG if name in (row.name, "-".join(row.name.split("-")[:2]))), None)
+    if "/" in given or len(given) > 200:
+        return None
+    name = _plain(given)
+    return next((row for row in CATALOG if name in map(_plain, (row.name, *row.aliases))), None)
+
+
+def with_quantisation(given: str) -> tuple[ListedModel | None, str]:
+    """The row for a short name, and the quantisation that the name ends in: ``qwen3-4b:Q8_0``. "" if it names none."""
+    if (row := listed(given)) is not None:
+        return row, ""
+    found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)", given, re.IGNORECASE | re.ASCII)
+    return (listed(found[1]), found[2].upper()) if found else (None, "")
 
 
 def hub_names(given: str) -> tuple[str, ...]:
-    """What a short name stands for on the hub, the GGUFs first. ``qwen3-4b:Q8_0`` selects another quantisation."""
-    if (row := listed(given)) is not None:
-        return *row.gguf_names(row.quantisation), row.repository
-    found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)", given, re.IGNORECASE | re.ASCII)
-    if found and (row := listed(found[1])) is not None:
-        return row.gguf_names(found[2].upper())
-    return ()
+    """What a short name stands for on the hub, the GGUFs first."""
+    row, quantisation = with_quantisation(given)
+    if row is None:
+        return ()
+    ggufs = row.gguf_names(quantisation or row.quantisation)
+    return (*ggufs, row.repository) if row.checkpoint_mb and not quantisation else ggufs
+
+
+def is_short_name(given: str) -> bool:
+    """Whether ``given`` is a name of the catalog, with or without a quantisation or ``@dtype``."""
+    return bool(hub_names(given.partition("@")[0]))
 
 
 def name_to_pull(name: str) -> str:
@@ -75,20 +102,29 @@ def name_to_pull(name: str) -> str:
     return name if listed(stored) else stored
 
 
+def row_of(name: str) -> ListedModel | None:
+    """The row of a model that is stored under this name, or of the model that it is a variant of."""
+    fitting = (row for row in CATALOG if row.title in name.lower())
+    return with_quantisation(name)[0] or max(fitting, key=lambda row: len(row.title), default=None)
+
+
+def sibling_of(name: str) -> ListedModel | None:
+    """The small model of the same family that can guess the tokens of the stored model ``name``."""
+    large = row_of(name)
+    return listed(large.draft) if large else None
+
+
 def sizes_of(given: str) -> list[str]:
     """The short names of the family that ``given`` begins with, such as ``qwen3``."""
     return [row.name for row in CATALOG if family_of(row.name) == family_of(given)]
 
 
-def sibling_of(name: str) -> ListedModel | None:
-    """The small model of the same family that can guess the tokens of the stored model ``name``."""
-    large = listed(name) or next((row for row in CATALOG if row.is_in(name)), None)
-    if large is None:
-        return None
-    small = next(row for row in CATALOG if family_of(row.name) == family_of(large.name))
-    return small if small.checkpoint_mb <= _DRAFT_SHARE * large.checkpoint_mb else None
-
-
 def family_of(given: str) -> str:
     """A name without its size, in lower case: ``qwen3`` for ``Qwen3:4b``."""
-    return re.split(r"[-:_]", given.lower())[0]
+    return re.split(r":|[-_](?=\d)", given.lower())[0]
+
+
+def title_of(repository: str) -> str:
+    """A repository's name in lower case, without its owner, its format, and the ``maker_`` that some owners put in front."""
+    name = re.sub(r"[-_]gguf$", "", repository.rpartition("/")[2].lower())
+    return re.sub(r"^[a-z-]+_", "", name)

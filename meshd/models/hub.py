@@ -35,6 +35,7 @@ from meshd.models.gguf.reader import gguf_name
 from meshd.models.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_gguf_model
 from meshd.models.manifest import TOKENIZER_FILES
 from meshd.models.names import nearest_model
+from meshd.models.other_stores import cached_file
 from meshd.models.proxies import settle_proxies, suspects
 from meshd.models.spec import refuse_unsafe
 from meshd.models.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
@@ -52,6 +53,7 @@ RANGE_BYTES = (
 _NO_REASON: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
+_READ_BYTES: Final = 4 << 20
 _FOR_NOW: Final = (408, 425, 429)  # retryable statuses
 
 T = TypeVar("T")
@@ -94,6 +96,9 @@ class HubRepository:
         self.endpoint = endpoint or default_endpoint()
         self.commit = revision or "main"  # the commit's own id after the first answer
         self._warn = warn
+        self._reads_cache = not revision or bool(
+            re.fullmatch(r"[0-9a-f]{40}", revision)
+        )  # @main gets past a damaged one
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
 
@@ -239,12 +244,12 @@ class HubRepository:
             if status == 404:  # a mirror that gives no reason
                 return None
             kind = ModelRefused if 400 <= status < 500 and status not in _FOR_NOW else LocalError
-            raise kind(f"{self.endpoint} refuses {what}: {_line(error)}") from error
+            raise kind(f"{self.endpoint} refuses {what}: {error_line(error)}") from error
         except LocalError:
             raise
         except Exception as error:  # the library lets its HTTP client's own errors through, whichever that is
             raise LocalError(
-                f"{self.endpoint} cannot be reached for {self.repository}: {_line(error)}; {suspects(self.endpoint, error)}"
+                f"{self.endpoint} cannot be reached for {self.repository}: {error_line(error)}; {suspects(self.endpoint, error)}"
             ) from error
 
     def _patiently(self, ask: Callable[[], T]) -> T:
@@ -313,8 +318,14 @@ class HubRepository:
             yield piece
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream bytes ``[start, end)`` of a file. Retries as long as attempts make progress."""
+        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it. Retries while attempts make progress."""
         at, failures = start, 0
+        if self._reads_cache and (cached := cached_file(self.repository, remote.etag, remote.size_bytes)):
+            with cached.open("rb") as file:
+                file.seek(start)
+                while piece := file.read(min(end - at, _READ_BYTES)):
+                    at += len(piece)
+                    yield piece
         while at < end:
             before = at
             try:
@@ -327,7 +338,7 @@ class HubRepository:
                 failures = 1 if at > before else failures + 1
                 if failures >= ATTEMPTS:
                     raise LocalError(
-                        f"{self.repository}/{remote.name}: the download broke ({_line(error)}); "
+                        f"{self.repository}/{remote.name}: the download broke ({error_line(error)}); "
                         "pull again to go on from there"
                     ) from error
                 time.sleep(PAUSE_S)
@@ -432,7 +443,7 @@ def _sha256(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _line(error: Exception) -> str:
+def error_line(error: Exception) -> str:
     """A one-line description of the error, with the HTTP status and the server's reason if present."""
     answer = getattr(error, "response", None)
     if answer is not None:

@@ -95,7 +95,8 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
 def short_name(name: str, known: Collection[str]) -> str | None:
     """The catalog's short name that means ``name`` among ``known``, with a quantisation or dtype if it takes one."""
     ending = re.sub(r"^[^:@]*", "", name)
-    spellings = (row.name + end for end in ("", ending) for row in CATALOG)
+    rows = [row for row in CATALOG if row.title in name.lower()]
+    spellings = (row.name + end for end in ("", ending) for row in rows)
     return next((short for short in spellings if short != name and find_model(short, known) == name), None)
 
 

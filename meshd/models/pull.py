@@ -1,4 +1,4 @@
-"""Pulls a model into the store from the hub, a safetensors folder or a GGUF.
+"""Pulls a model into the store from the hub, a safetensors folder, a GGUF, or another program's store on this device.
 
 The steps: lock, fetch, build in a temporary folder, manifest, check, qspec, atomic rename. The model cannot be found by name
 before the rename. Blocking. Runs in the CLI or the daemon's fetch subprocess, never in the daemon, because it may import numpy
@@ -16,13 +16,15 @@ import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
-from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models import backup, repair_log
+from meshd.models.catalog import is_short_name
 from meshd.models.checkpoint import (
     INDEX_FILE,
     JSON_CAP_BYTES,
@@ -44,14 +46,17 @@ from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
+from meshd.models.hub_search import about
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, ProjectorRecord, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.names import without_host
+from meshd.models.other_stores import OLLAMA, FoundModel, find_elsewhere
 from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remember_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of
-from meshd.models.sources import Source, fingerprint, recognise, to_quantize
+from meshd.models.sources import Source, fingerprint, is_on_disk, recognise, to_quantize
 from meshd.models.spec import open_folder, read_spec
 from meshd.models.store import ModelStore, StoredModel, second_name
 from meshd.models.tokenizer_json import (
@@ -103,12 +108,79 @@ def pull(
     ``quantize``: a checkpoint becomes a GGUF of this mixture.
     """
     tell, warn = progress or (lambda *_: None), warn or (lambda _: None)
-    if quantize is None:
-        source = replace(recognise(name, quantised=quantised, known=store.names()), quantised=quantised)
-    else:
-        source = to_quantize(name, quantize, store.names())
-    source = _obtainable(replace(source, endpoint=endpoint), store, warn)
+    take = partial(
+        _pull,
+        store=store,
+        tell=tell,
+        record=record,
+        warn=warn,
+        layers=layers,
+        accept=accept,
+        variant=variant,
+        try_out=try_out,
+    )
+    if quantize is not None:
+        return take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint), reuse=reuse)
+    stored, on_disk = store.find(store.name_of(name)), is_on_disk(name)
+    found = None if on_disk else find_elsewhere(name, quantised=quantised)
+    if stored and not on_disk and (found or is_short_name(name)) and _is_import(stored, name):
+        if variant is None and _intact(stored, layers, endpoint, tell, warn):
+            return stored
+        if found is None and layers is not None:
+            raise ModelRefused(f"{stored.name} was made of a file: start a device that has layers {layers}")
+        stored = None
+    if found and stored is None and _is_complete(found, endpoint):
+        warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
+        try:
+            return take(_source_of(found, quantised=quantised), reuse=False)
+        except (StoreFull, DoesNotFit):
+            raise
+        except LocalError as error:
+            refusal = f"the {found.name} of {found.owner} cannot be used: {error.message}"
+            if found.owner == OLLAMA and not is_short_name(name):
+                raise ModelRefused(refusal) from error
+            warn(f"{refusal}; the hub is asked instead")
+    source = recognise(name, quantised=quantised, known=store.names())
+    source = _obtainable(replace(source, quantised=quantised, endpoint=endpoint), store, warn)
+    return take(source, reuse=reuse, looks_for_new="@" in name)
 
+
+def _is_import(stored: StoredModel, given: str) -> bool:
+    """Whether a model was made of a GGUF file and has the very name ``given``, which on the hub may mean another model."""
+    typed = without_host(given).removesuffix(":latest").lower()
+    return stored.manifest.source.startswith("gguf:") and stored.name.lower() == typed
+
+
+def _is_complete(found: FoundModel, endpoint: str | None) -> bool:
+    """False if the hub has small files that its cache lacks: the model would get another digest than on other devices.
+
+    Its weights are then read from the cache all the same, by `HubRepository.stream`."""
+    lacking = {name for name in (*SMALL_FILES, "modules.json") if not (found.path / name).is_file()}
+    try:
+        return found.gguf or not lacking.intersection(about(found.repository, found.commit, endpoint).files)
+    except MeshdError:  # without the hub, this is the best there is
+        return True
+
+
+def _source_of(found: FoundModel, *, quantised: bool) -> Source:
+    kind = "gguf" if found.gguf else "folder"
+    return Source(kind, found.name, str(found.path), found.commit, quantised=quantised, projector=found.projector)
+
+
+def _pull(
+    source: Source,
+    *,
+    store: ModelStore,
+    tell: Progress,
+    record: Record | None,
+    warn: Callable[[str], None],
+    layers: LayerRange | None,
+    accept: Accept | None,
+    variant: Variant | None,
+    try_out: TryOut | None,
+    reuse: bool,
+    looks_for_new: bool = False,
+) -> StoredModel:
     def settle(folder: Path) -> None:
         readable = _settle_small(folder, warn)
         if variant is not None:
@@ -124,7 +196,7 @@ def pull(
         if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
             source = _with_tag(source, repository, store, warn)
             held, source = _held(source, store)
-        if held is not None and not _intact(held, layers, endpoint, tell, warn):
+        if held is not None and not _intact(held, layers, source.endpoint, tell, warn):
             lacking, held = held, None
             if repository is not None:
                 held = _completed(source, repository, store, lacking, layers=layers, tell=tell, warn=warn)
@@ -135,7 +207,7 @@ def pull(
             )
         # The hub is asked about a stored model only for a revision, such as @main.
         projectors = ProjectorSource(source, repository, store, tell, warn)
-        held = held and projectors.complete(held, layers, looks_for_new="@" in name)
+        held = held and projectors.complete(held, layers, looks_for_new=looks_for_new)
         if held is None or variant is not None:
             source = replace(source, name=variant.name) if variant is not None and variant.name else source
             held = _whole(
@@ -146,7 +218,7 @@ def pull(
                 tell=tell,
                 warn=warn,
                 settle=settle,
-                mmproj=variant.mmproj if variant else None,
+                mmproj=(variant.mmproj if variant else None) or source.projector,
             )
         elif record is not None and layers is None and not held.qspec.is_file():
             # The model was pulled when the device had no engine.
@@ -377,10 +449,10 @@ def _quantize(
     with store.new_folder() as scratch:
         quantizer = Quantizer(repository or Path(source.place), source.mixture, scratch)
         files = quantizer.lay_out(folder)
-    partial = _partial(source, store)
-    store.require_room(quantizer.lacking_bytes(partial))
+    parts = _partial(source, store)
+    store.require_room(quantizer.lacking_bytes(parts))
     begin()
-    _link_all(quantizer.write(files, partial, tell), files, folder)
+    _link_all(quantizer.write(files, parts, tell), files, folder)
 
 
 @dataclass(slots=True)

@@ -16,7 +16,16 @@ from typing import Final
 from meshd import user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import UsageError
-from meshd.models.catalog import BUILT_IN, CATALOG, GGUF_SUFFIX, family_of, hub_names, listed, sizes_of
+from meshd.models.catalog import (
+    BUILT_IN,
+    CATALOG,
+    GGUF_SUFFIX,
+    family_of,
+    hub_names,
+    listed,
+    sizes_of,
+    with_quantisation,
+)
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import ascii_name, without_host
 from meshd.models.quantize.mixtures import mixture_named
@@ -26,7 +35,7 @@ _CACHED: Final = "models--"
 _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 _NO_MODELS: Final = ("datasets", "spaces", "collections", "papers", "blog", "docs")  # sections of the hub's site
 _FORMS: Final = "give a name that `meshd run` offers, org/name or org/name:Q4_K_M of the hub, a folder, or a .gguf file"
-_FROM_OLLAMA: Final = "For a model of Ollama's library, search huggingface.co for its name and GGUF"
+_FROM_OLLAMA: Final = "`meshd search WORDS` finds more, also the models of Ollama's library"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +50,7 @@ class Source:
     quantised: bool = False  # a GGUF stays as it is
     tag: str = ""  # which GGUF of a repository: `hub_choice.gguf_models`
     mixture: str = ""  # the checkpoint at ``place`` is quantised to this, such as Q4_K_M
+    projector: Path | None = None  # of a GGUF that has it elsewhere than beside it
     checkpoint: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
 
     @property
@@ -66,8 +76,13 @@ def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (
     local = None if text.lower() == BUILT_IN else _on_disk(text)
     source = local or _on_hub(text, known, quantised=quantised)
     if source is None:
-        raise UsageError(f"{given[:200]!r} cannot be pulled{_hint(text[:200], known)}")
+        raise UsageError(f"{given[:200]!r} cannot be pulled{suggestion(text[:200], known)}")
     return source
+
+
+def is_on_disk(given: str) -> bool:
+    """Whether ``given`` means a file or a model's folder here, although it could be a model's name too."""
+    return os.path.isfile(given if given.lower().endswith(".gguf") else f"{given}/config.json")  # noqa: PTH113  never raises
 
 
 def to_quantize(given: str, mixture: str, known: Collection[str] = ()) -> Source:
@@ -92,20 +107,23 @@ def _on_hub(text: str, known: Collection[str], *, quantised: bool) -> Source | N
     base = base.rstrip("/").removesuffix(":latest")  # Ollama's default tag
     row, names = listed(base), hub_names(base)
     if row is not None and revision in SAFETENSORS:
+        if not row.checkpoint_mb:
+            raise UsageError(f"{base} is a GGUF, which is computed as it is: leave out @{revision}")
         return _on_hub(base, known, quantised=False)
     if is_model_name(base) and revision in SAFETENSORS:
         raise UsageError(
             f"{text[:200]!r} is {base} computed in another dtype: pull {base}, and start with --model {text[:200]}"
         )
     name = names[0] if names else base
-    if row is not None and (not quantised or (row.name == BUILT_IN and BUILT_IN in known)):
+    if row is not None and row.checkpoint_mb and (not quantised or (row.name == BUILT_IN and BUILT_IN in known)):
         name = row.repository
     place, _, tag = name.partition(":")
     if not is_model_name(name) or "/" not in place or (at and not _REVISION.fullmatch(revision)):
         return None
     if row is not None and row.name == BUILT_IN and not tag:
         name = BUILT_IN
-    checkpoint = place.removesuffix(GGUF_SUFFIX) if names and place.endswith(GGUF_SUFFIX) and not revision else ""
+    sized, _ = with_quantisation(base)
+    checkpoint = sized.repository if sized and place == sized.repository + GGUF_SUFFIX and not revision else ""
     return Source("hub", name, place, revision, tag=tag, checkpoint=checkpoint)
 
 
@@ -156,12 +174,13 @@ def _beside(path: Path) -> str:
     return near or "; check the path. On the hub a model is org/name or org/name:Q4_K_M"
 
 
-def _hint(text: str, known: Iterable[str]) -> str:
+def suggestion(text: str, known: Iterable[str]) -> str:
+    """What to say after a name that means no model."""
     if sizes := sizes_of(text):
         return f": take one of {', '.join(sizes)}, or org/name of the hub"
     families = {family_of(row.name) for row in CATALOG}
     return (
-        _nearest(text, [*known, *(row.name for row in CATALOG)])
+        _nearest(text, [*known, *(name for row in CATALOG for name in (row.name, *row.aliases))])
         or user_text.did_you_mean(
             family_of(text), families, show=lambda near: " or ".join(sizes_of(near)), likeness=0.7
         )

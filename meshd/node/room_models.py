@@ -18,8 +18,9 @@ from meshd.errors import DeadlineExceeded, NotReady
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.models.names import find_model
+from meshd.models.typed_names import labels
 from meshd.node.status import ThisNode
-from meshd.room_list.messages import INSTALLING, STOPPED, KnownModel, ListRecord
+from meshd.room_list.messages import INSTALLING, MAX_RECORDS, STOPPED, KnownModel, ListRecord
 from meshd.room_list.service import ListService, wall_us
 from meshd.vocabulary import MB
 
@@ -50,6 +51,7 @@ class RoomModels:
         self._node, self._room, self._follower, self._editor, self._config = node, room, follower, editor, config
         self._arrived: dict[str, tuple[str, int]] = {}  # the digest and the ``asked`` with which a name last answered
         self._used_at: dict[str, float] = {}
+        self._typed: dict[str, str] = {}
         node.left_out = self.left_out
 
     async def known(self) -> Sequence[KnownModel]:
@@ -57,6 +59,13 @@ class RoomModels:
         listed, offered = {record.model.name for record in self._room.table.listed()}, self._editor.offered()
         known = [each for name, each in self._editor.known().items() if name in listed or name not in offered]
         return [structs.replace(each, context=self._expected_context(each)) for each in known]
+
+    def shown_names(self, names: Sequence[str]) -> dict[str, str]:
+        """See `OnDemand.shown_names`. A name stays when the device on which it was typed has gone."""
+        for _, report in reversed(self._room.reports()):  # this node's own word comes last
+            self._typed |= report.typed if report else {}
+        self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
+        return labels(names, self._typed)
 
     def _expected_context(self, known: KnownModel) -> int:
         """What a node that has a model's files expects the room to hold of it, else the model's own context."""

@@ -104,6 +104,7 @@ class NodeReport(Struct, frozen=True):
 
     ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
     ``contexts``: the context that the room would give those of them that it does not serve, by digest.
+    ``typed``: the short names under which its user asked for models, by their stored names.
     """
 
     serial: Count = 0
@@ -111,6 +112,7 @@ class NodeReport(Struct, frozen=True):
     pulls: Annotated[tuple[PullState, ...], Meta(max_length=MAX_PULLS)] = ()
     pulled: Annotated[tuple[KnownModel, ...], Meta(max_length=MAX_LISTED)] = ()
     contexts: Annotated[dict[_Digest, Size], Meta(max_length=MAX_LISTED)] = {}
+    typed: Annotated[dict[_Name, _Name], Meta(max_length=MAX_LISTED)] = {}
 
 
 ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]

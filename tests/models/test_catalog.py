@@ -33,6 +33,9 @@ from tests.models.hub_server import Hub
         ("smollm2-135m:latest", BUILT_IN, f"{CATALOG[0].repository}:Q4_K_M"),
         ("smollm2-135m:q8_0", f"{CATALOG[0].repository}:Q8_0", f"{CATALOG[0].repository}:Q8_0"),
         ("https://huggingface.co/Qwen/Qwen3-4B/tree/main?x=1", "Qwen/Qwen3-4B", "Qwen/Qwen3-4B"),
+        ("llama3.2:latest", *["bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"] * 2),
+        ("gemma3:4b-it-q8_0", *["ggml-org/gemma-3-4b-it-GGUF:Q8_0"] * 2),
+        ("all-minilm", *["sentence-transformers/all-MiniLM-L6-v2"] * 2),
         ("hf.co/org/name/a.gguf", "org/name:a.gguf", "org/name:a.gguf"),
     ],
 )
@@ -55,9 +58,18 @@ def test_any_text_is_a_source_or_wrong_usage(text):
 
 
 def test_the_manual_lists_the_catalog():
-    page = (Path(__file__).parents[2] / "docs/models.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/catalog.md").read_text(encoding="utf-8")
     for row in CATALOG:
-        assert f"| `{row.name}` | `{row.repository}` | {size_text(row.checkpoint_mb)} |" in page
+        line = f"| `{row.name}` | `{row.repository}` | {size_text(row.checkpoint_mb)} |"
+        assert (line if row.checkpoint_mb else f"`{catalog.family_of(row.name)}`") in page
+
+
+def test_every_name_of_the_catalog_means_its_own_row_and_finds_what_it_pulls():
+    for row in CATALOG:
+        for name in (row.name, *row.aliases):
+            stored = recognise(name, quantised=True).name
+            assert (catalog.listed(name), catalog.row_of(stored), find_model(name, [stored])) == (row, row, stored)
+        assert not row.draft or catalog.listed(row.draft).gguf_mb < row.gguf_mb / 3
 
 
 @pytest.fixture

@@ -1,0 +1,63 @@
+"""The short names under which users asked for the models of a store, so that these are shown again.
+
+A model is stored and served under its name on the hub, which every version of meshd understands. The typed name is only a
+label, so a file that is lost or cannot be written costs nothing else. Blocking.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from meshd import system
+from meshd.models.catalog import is_short_name
+from meshd.models.names import find_model, without_host
+from meshd.vocabulary import is_model_name, stored_name
+
+log = logging.getLogger(__name__)
+
+_FILE: Final = "typed-names.json"
+
+
+def read_typed(store: Path) -> dict[str, str]:
+    """``stored name -> typed name``. The two are equal where the long name was typed after a short one."""
+    try:
+        found = msgspec.json.decode((store / _FILE).read_bytes(), type=dict[str, str])
+    except (OSError, msgspec.DecodeError, UnicodeError):
+        return {}
+    return {name: typed for name, typed in found.items() if is_model_name(name) and is_model_name(typed)}
+
+
+def note_typed(store: Path, name: str, given: str) -> None:
+    """Remember that the user typed ``given`` for the model ``name``."""
+    name, before = stored_name(name), read_typed(store)
+    typed = label(name, given)
+    if before.get(name, name) == typed:
+        return
+    draft = store / f"{_FILE}.{os.getpid()}"
+    try:
+        store.mkdir(parents=True, exist_ok=True)
+        draft.write_text(json.dumps({**before, name: typed}, indent=1), encoding="utf-8")
+        system.replace(draft, store / _FILE)
+    except OSError as error:
+        log.warning("%s will not be shown as %s: %s", name, typed, error)
+
+
+def label(name: str, given: str) -> str:
+    """``given`` if it is a short name for the model ``name``, else ``name``. A ``@dtype`` is always that of ``name``."""
+    (base, at, dtype), typed = name.partition("@"), stored_name(without_host(given))
+    means_it = is_short_name(typed) and is_model_name(typed) and find_model(typed, [base]) is not None
+    return f"{typed}{at}{dtype}" if means_it else name
+
+
+def labels(names: Iterable[str], typed: Mapping[str, str]) -> dict[str, str]:
+    """What to show for each of ``names``. A typed name is used only if a request for it would get that very model."""
+    known = list(names)
+    shown = {name: label(name, typed.get(stored_name(name), name)) for name in known}
+    return {name: each if each == name or find_model(each, known) == name else name for name, each in shown.items()}
