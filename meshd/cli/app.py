@@ -34,6 +34,7 @@ from meshd.cli import (
     upgrade,
     verify,
 )
+from meshd.cli.help import GroupedHelp
 from meshd.errors import UsageError
 
 _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
@@ -49,6 +50,7 @@ _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
 
 app = typer.Typer(
     name="meshd",
+    cls=GroupedHelp,
     help="Several devices serve one language model together.\n\nTo begin: meshd run smollm2-135m",
     no_args_is_help=True,
     add_completion=False,

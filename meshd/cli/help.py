@@ -1,0 +1,51 @@
+"""The layout of ``meshd --help``: commands in groups, and examples under the everyday ones."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from typer.core import TyperGroup
+
+GROUPS: Final = {
+    "Everyday Commands": ("run", "search", "pull", "list", "ps", "stop", "ask", "chat", "invite", "join", "status"),
+    "Model Commands": ("show", "models", "rm", "verify", "cache", "qspec"),
+    "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key"),
+    "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
+    "Planning and Measuring Commands": ("demo", "bench", "plan", "elect"),
+}
+EXAMPLES: Final = {
+    "run": ("run smollm2-135m", 'run smollm2-135m "Why is the sky blue?"', "run ./model.gguf --here"),
+    "search": ("search qwen",),
+    "pull": ("pull smollm2-360m", "pull Qwen/Qwen3-4B-GGUF:Q8_0", "pull ./model.gguf"),
+    "list": ("list", "list --json"),
+    "ps": ("ps", "ps --url http://10.0.0.11:8090"),
+    "stop": ("stop smollm2-135m", "stop smollm2-135m --room", "stop"),
+    "ask": ("ask why is the sky blue", 'ask "Name a colour." --model smollm2-360m', "ask - < question.txt"),
+    "chat": ("chat", 'chat --model smollm2-360m --system "Answer in French."'),
+    "invite": ("invite", "invite --ask-only --ttl 8h", "invite --revoke"),
+    "join": ("join LINK", "join LINK --at-boot"),
+    "status": ("status", "status --all", "status --watch --url http://10.0.0.11:8090"),
+}
+
+
+class GroupedHelp(TyperGroup):
+    """Lists the commands by `GROUPS`, and ends their help with their `EXAMPLES`."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        for name, command in self.commands.items():
+            if name in EXAMPLES:
+                lines = (f"  meshd {example}" for example in EXAMPLES[name])
+                command.epilog = "\n".join(("\b", "Examples:", *lines))  # \b keeps the lines from being rewrapped
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # typer keeps both types private
+        del ctx
+        left = {name: command for name, command in self.commands.items() if not command.hidden}
+        width = max(map(len, left))
+        room = formatter.width - 6 - width
+        for heading, names in {**GROUPS, "Other Commands": tuple(left)}.items():
+            if rows := [(name.ljust(width), left.pop(name).get_short_help_str(room)) for name in names if name in left]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+        formatter.write_paragraph()
+        formatter.write_text("meshd COMMAND --help explains a command.")

@@ -1,0 +1,39 @@
+"""The groups and examples of ``--help``."""
+
+import shlex
+
+import pytest
+import typer.main
+
+from meshd.cli import run
+from meshd.cli.app import app
+from meshd.cli.help import EXAMPLES, GROUPS
+
+
+def test_the_everyday_commands_come_first_and_every_command_is_listed_once(capsys):
+    assert run(["--help"]) == 0
+    listing = capsys.readouterr().out.partition("Everyday Commands:\n")[2]
+    names = [line.split()[0] for line in listing.splitlines() if line.startswith("  ") and line[2] != " "]
+    commands = typer.main.get_command(app).commands
+    assert names[0] == "run"
+    assert sorted(names) == sorted(name for name, command in commands.items() if not command.hidden)
+
+
+def test_every_everyday_command_has_examples_that_parse(capsys):
+    commands = typer.main.get_command(app).commands
+    for name in set(GROUPS["Everyday Commands"]) & set(commands):
+        assert run([name, "--help"]) == 0
+        shown = capsys.readouterr().out
+        for example in EXAMPLES[name]:
+            assert f"  meshd {example}\n" in shown
+            commands[name].make_context(name, shlex.split(example.partition("<")[0])[1:])
+
+
+def test_the_flags_of_start_are_in_groups(capsys):
+    with pytest.raises(SystemExit):
+        run(["start", "--help"])
+    shown = capsys.readouterr().out
+    places = [
+        shown.index(text) for text in ("examples:", "everyday:\n  --model", "network:", "tuning:", "--route-seed")
+    ]
+    assert places == sorted(places)
