@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import typer
 
 from meshd import user_text
-from meshd.cli import ask, background, embedders, models
+from meshd.cli import ask, background, embedders, models, sibling
 from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
     Means,
@@ -264,11 +264,14 @@ class Launch:
         if (stored := self._store.find(wanted)) and (note := uncut_note(stored.spec, stored.stride)):
             _note(note)
         try:
-            return room, bring_up(room, wanted, digest, here=here, named=given is not None)
+            name = bring_up(room, wanted, digest, here=here, named=given is not None)
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
             raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
+        if not self._foreign:
+            sibling.fetch_where_it_pays(name, self._peers(), settings, self._store)
+        return room, name
 
     def _start(self) -> Client:
         self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())

@@ -1,0 +1,55 @@
+"""When ``meshd run`` fetches a model's small sibling."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from meshd import config
+from meshd.cli import models, sibling
+from meshd.errors import LocalError
+from tests.doctor.documents import peer
+
+LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF:Q4_K_M"
+SMALL = SimpleNamespace(name="HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M", quantisation="Q4_K_M")
+
+
+@pytest.fixture
+def run_with(monkeypatch, tmp_path):
+    """Returns the names that were fetched."""
+    monkeypatch.setattr(sibling, "ENGINES", {"llama": SimpleNamespace(installed=True)})
+
+    def run(devices, *, name=LARGE, stored=(), error=None, **settings):
+        def fetch(wanted, _store, **_):
+            if error:
+                raise error
+            fetched.append(wanted)
+
+        fetched = []
+        monkeypatch.setattr(models, "fetch", fetch)
+        me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
+        own = replace(config.as_given(["--state-dir", str(tmp_path)]), **{"offline": False, **settings})
+        sibling.fetch_where_it_pays(name, {"self": me, "peers": others}, own, SimpleNamespace(models=lambda: stored))
+        return fetched
+
+    return run
+
+
+@pytest.mark.parametrize("devices", [("cpu", "cpu"), ("vulkan",)])
+def test_it_is_fetched_for_several_devices_or_a_gpu(run_with, capsys, devices):
+    assert run_with(devices) == ["smollm2-135m"]
+    assert "fetching smollm2-135m" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("how", [{"draft": "off"}, {"offline": True}, {"stored": [SMALL]}, {"name": "org/unknown"}])
+def test_it_is_not_fetched_in_vain(run_with, capsys, how):
+    assert run_with(("cpu", "cpu"), **how) == run_with(("cpu",)) == []
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("error", "told"), [(LocalError("no hub"), "no hub"), (KeyboardInterrupt(), "skipped")])
+def test_the_model_answers_without_it(run_with, capsys, error, told):
+    assert run_with(("cpu", "cpu"), error=error) == []
+    assert told in capsys.readouterr().err
