@@ -24,6 +24,7 @@ from meshd.doctor.finding import Documents
 from meshd.doctor.layers import arriving, hangs_on, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
+from meshd.routing.splits import can_split
 from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
 
 # --- coverage ---------------------------------------------------------------------------------------------------------
@@ -316,6 +317,7 @@ def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
         "rtt_ms": _rounded(member.rtt_ms, 3),
         "capacity_mb": advert.capability.capacity_mb,
         "layer_ms": round(advert.capability.layer_ms_1, 4),
+        "can_split": can_split(member),
         "claim_ratio": _rounded(member.claim_ratio, 3),
         "via": member.via,
         "entry": advert.entry,

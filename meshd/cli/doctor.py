@@ -10,7 +10,7 @@ import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import asdict, replace
 from email.utils import parsedate_to_datetime
 from typing import Annotated, Any, Final
 
@@ -19,6 +19,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from meshd.cli import speed
 from meshd.cli.common import Json, Url, connect, console
 from meshd.cli.tables import headline
 from meshd.doctor.diagnosis import diagnose
@@ -64,6 +65,7 @@ def doctor(
             "status": document["hive"]["status"],
             "findings": [finding.json() for finding in found],
             "what_if": hangs_on(documents),
+            "one_more_device": asdict(speedup) if (speedup := speed.in_room(documents)) else None,
         }
         typer.echo(json.dumps(told, ensure_ascii=False, indent=2))
     else:
@@ -73,7 +75,7 @@ def doctor(
 
 
 def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
-    """Render the findings, then the layers that would be lost with each node."""
+    """Render the findings, then the layers that would be lost with each node, then what one more device would bring."""
     hives = [documents.hive, *documents.others]
     lines: list[RenderableType] = [headline(hive) for hive in hives]
     for finding in found:
@@ -93,7 +95,11 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
         loaded = [hive for hive in hives if not hive.get("idle")] or hives
         whole = all(str(hive["status"]).startswith("healthy") for hive in loaded)
         gone = ["  any one of them: every layer is still there" if whole else "  layers are missing already"]
-    return Group(*lines, *(Text(line) for line in gone))
+    lines += map(Text, gone)
+    if documents.serving and not documents.hive.get("missing"):
+        lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive['model']}"))
+        lines += (Text(f"  {line}") for line in speed.words(speed.in_room(documents)))
+    return Group(*lines)
 
 
 # --- probes -----------------------------------------------------------------------------------------------------------

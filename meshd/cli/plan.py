@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,6 +13,7 @@ import typer
 from rich.table import Table
 
 from meshd import config, device, user_text
+from meshd.cli import speed
 from meshd.cli.common import Json, NodeUrl, StateDir, connect, console, everybody, state_dir
 from meshd.cli.loaded import foreign_urls, listed_in, reach
 from meshd.cli.loading import present
@@ -26,6 +28,7 @@ from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import on_processor
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
+from meshd.routing.speedup import Speedup
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas
@@ -138,12 +141,15 @@ def plan(
     spec, stride = footprints[0].spec, footprints[0].stride
     settings = ElectionSettings(kv_reserve=kv_reserve, stride=stride)
     found = plan_room(spec, capacities, settings, speeds=relative, without=gone)
+    more = one_more(spec, capacities, settings) if without is None else None
+    speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
     if as_json:
-        typer.echo(json.dumps({**_document(spec, found, names), "without": without}, indent=2))
+        gains = {"one_more_device": asdict(speedup) if speedup else None}
+        typer.echo(json.dumps({**_document(spec, found, names), "without": without, **gains}, indent=2))
     else:
         _draw(spec, found, names)
-        if without is None and (gain := _gain(found, one_more(spec, capacities, settings))):
-            typer.echo(f"one more device of {max(capacities):g} MB would give {gain}")
+        if more:
+            _tell_gains(found, more, speedup, max(capacities))
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
 
@@ -164,6 +170,13 @@ def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, mod
     if not (devices := {peer["name"]: peer["capacity_mb"] or 0 for peer in peers if peer["name"] not in left_out}):
         raise LocalError("no device of the room takes part; --nodes describes others")
     return devices
+
+
+def _tell_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
+    if gain := _gain(now, then):
+        typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
+    if now.covered:
+        typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
 
 
 def _gain(now: RoomPlan, then: RoomPlan) -> str:

@@ -15,14 +15,13 @@ from typing import Final
 
 from meshd.directory import Member
 from meshd.routing.candidates import idle_layer_ms
+from meshd.routing.speedup import HOP_S, MOST_STAGES, token_s
 from meshd.vocabulary import Hop, LayerRange, Route
 
-MOST_STAGES: Final = 8
 USUAL_ANSWER_TOKENS: Final = 128
 LEAST_GAIN: Final = 1.1  # claims are rough
 LEAST_SAVING_S: Final = 0.25
 _LONG_ANSWER_TOKENS: Final = 1024
-_HOP_S: Final = 0.002  # what a daemon adds to a step
 _GRAIN: Final = 1.15  # speeds are rounded to powers of this, so that a route and its statistics outlive small changes
 
 
@@ -115,14 +114,13 @@ def _fits(team: Sequence[Member], work: RequestShape) -> bool:
 def _times(team: Sequence[Member], hops: Route, work: RequestShape) -> tuple[float, float]:
     """How long the prompt takes, and how long the answer."""
     stages = list(zip(team, hops, strict=True))
-    links_s = sum(_HOP_S + (member.rtt_ms or 0.0) / 2000 for member in team)
+    links_s = sum(HOP_S + (member.rtt_ms or 0.0) / 2000 for member in team)
     chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))
     chunk_s = [_row_s(member) * len(hop.layers) * work.prompt_len / chunks for member, hop in stages]
     step_s = [_layer_s(member) * len(hop.layers) for member, hop in stages]
     step_s[-1] += _layer_s(team[-1]) * work.head_layers
-    pass_s, chance = sum(step_s) + links_s, work.guessing.chance if len(team) > 1 else 0.0
-    token_s = chance * min(pass_s, max(*step_s, work.guessing.guess_s)) + (1 - chance) * pass_s
-    return sum(chunk_s) + (chunks - 1) * max(chunk_s), token_s * min(work.max_tokens, USUAL_ANSWER_TOKENS)
+    each_s = token_s(step_s, links_s, work.guessing.chance if len(team) > 1 else 0.0, work.guessing.guess_s)
+    return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, USUAL_ANSWER_TOKENS)
 
 
 def _layer_s(member: Member) -> float:

@@ -8,9 +8,10 @@ import socket
 import pytest
 
 from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.cli import run
+from meshd.cli import run, speed
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
+from meshd.doctor.finding import Documents
 from meshd.vocabulary import NodeId
 from tests.api.rig import Rig, member, served
 from tests.doctor.documents import findings, hive, peer
@@ -26,6 +27,7 @@ def test_findings_are_printed_with_their_cure_and_exit_3(capsys: pytest.CaptureF
     assert "warning: only n1 holds layers 0..15" in text
     assert "$ meshd start --model tiny --layers 0..15 --join 10.0.0.1:8091" in text
     assert "without n2: layers 15..30 are gone" in text
+    assert "what if one more device, like the fastest, serves tiny one answer: no faster" in text
 
 
 def test_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -117,3 +119,16 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
     text = capsys.readouterr().out
     assert "without n3: layers 0..32 of other are gone" in text
     assert "every layer is still there" not in text
+
+
+@pytest.mark.parametrize(
+    ("more", "told"),
+    [
+        ({"can_split": True, "layer_ms": 10}, "one answer: up to 1.5"),
+        ({"can_split": True, "layer_ms": 0.1}, "one answer: hardly faster"),  # the hop costs more than it saves
+        ({}, "one answer: no faster"),
+    ],
+)
+def test_it_says_what_speed_one_more_device_would_bring(more: dict, told: str) -> None:
+    documents = Documents({}, peer("n1", [0, 30], **more), [], hive(nodes=1, replicas=1))
+    assert speed.words(speed.in_room(documents))[0].startswith(told)

@@ -66,3 +66,12 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
     assert "for it alone" in said.err
     assert said.out.splitlines()[1].split()[:3] == ["here", "1000", "0..8"]
     assert "one more device of 1000 MB would give all layers" in said.out
+
+
+def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
+    assert "one answer: up to 1.54 times as fast, if a draft model is right 70 %" in capsys.readouterr().out
+    assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["one_more_device"]["prompt"] == pytest.approx(7 / 4)
+    assert run(["plan", "hash:10", "--nodes", "600,600"]) == 0
+    assert "one answer: no faster" in capsys.readouterr().out

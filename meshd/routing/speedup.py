@@ -1,0 +1,42 @@
+"""How much faster one answer gets when several devices share it. Pure. Times are seconds, or any one unit."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+MOST_STAGES: Final = 8
+HOP_S: Final = 0.002  # what a daemon adds to a step
+USUAL_CHANCE: Final = 0.7  # that a small model of the same family guesses a token of prose
+
+
+@dataclass(frozen=True, slots=True)
+class Speedup:
+    """Factors of speed: for the tokens of an answer, at `USUAL_CHANCE`, and for a long prompt."""
+
+    tokens: float
+    prompt: float
+
+
+def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: float = 0.0) -> float:
+    """A token that was guessed right takes the slowest stage's time, and any other a whole pass."""
+    pass_s = sum(stage_s) + links_s
+    return chance * min(pass_s, max(*stage_s, guess_s)) + (1 - chance) * pass_s
+
+
+def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
+    """What one more device like the fastest adds to replicas of the whole model, which take ``alone_s`` for a token."""
+    now, then = (sorted(team)[:MOST_STAGES] for team in (alone_s, [*alone_s, min(alone_s)]))
+    return Speedup(_best_token_s(now, hop_s) / _best_token_s(then, hop_s), _stage_s(now) / _stage_s(then))
+
+
+def _stage_s(team: Sequence[float]) -> float:
+    """Of each stage, if the cuts even them out."""
+    return 1 / sum(1 / each for each in team)
+
+
+def _best_token_s(team: Sequence[float], hop_s: float) -> float:
+    """A device that would slow the answer down is left out."""
+    counts = range(2, len(team) + 1)
+    return min([team[0], *(token_s([_stage_s(team[:n])] * n, n * hop_s, USUAL_CHANCE) for n in counts)])
