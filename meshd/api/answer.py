@@ -6,13 +6,15 @@ Held-back text (a partial character or a possible stop string) comes with a late
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import trio
 from msgspec import Struct
 
+from meshd.api.journal import AnswerOrigin, Recorder
 from meshd.api.message import Headers
 from meshd.chain.request import (
     Chain,
@@ -54,6 +56,7 @@ class AnswerStream:
         stops: tuple[str, ...],
         started: Started,
         *,
+        origin: AnswerOrigin,
         markup: bool,
     ) -> None:
         self._markup = markup
@@ -66,6 +69,7 @@ class AnswerStream:
         self._first_at: float | None = None
         self._first_piece: TextDelta | None = None
         self.started = started
+        self.origin = origin
         self.choices: list[Choice] = []
         self.prompt_choices: tuple[Choice, ...] = ()  # `Tokens.prompt`
         self.finish_reason = ""
@@ -189,14 +193,25 @@ def _no_report(started: Started) -> Finished:
 
 @asynccontextmanager
 async def answering(
-    chain: Chain, text: Text, request: GenerationRequest, stops: tuple[str, ...], *, markup: bool = False
+    chain: Chain,
+    text: Text,
+    request: GenerationRequest,
+    stops: tuple[str, ...],
+    *,
+    markup: bool = False,
+    recorder: Recorder | None = None,
 ) -> AsyncIterator[AnswerStream]:
     """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
-    async with chain.generate(request) as events:
+    origin = AnswerOrigin(request.sampling.seed, int(time.time()))
+    async with AsyncExitStack() as stack:
+        if recorder is None:
+            events = await stack.enter_async_context(chain.generate(request))
+        else:
+            events, origin = await stack.enter_async_context(recorder.generate(chain, request, origin))
         started = await anext(events, None)
         if not isinstance(started, Started):
             raise PeerError("the chain's first event was not its start")
-        answer = AnswerStream(events, request, text, stops, started, markup=markup)
+        answer = AnswerStream(events, request, text, stops, started, origin=origin, markup=markup)
         await answer.prime()
         yield answer
 

@@ -405,13 +405,13 @@ class App:
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
     ) -> Response | None:
         wanted = await read_chat(fields, own, node, request.tenant)
-        return await answer_openai(CHAT, wanted, own, node, writer)
+        return await answer_openai(CHAT, wanted, own, node, writer, recorder=request.recorder)
 
     async def _completion(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
     ) -> Response | None:
         wanted = await read_completion(fields, own, node, request.tenant)
-        return await answer_openai(COMPLETION, wanted, own, node, writer)
+        return await answer_openai(COMPLETION, wanted, own, node, writer, recorder=request.recorder)
 
     # --- other dialects -----------------------------------------------------------------------------------------------
 

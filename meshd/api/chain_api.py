@@ -157,14 +157,14 @@ async def answer_chain(
     asked: ParsedRequest, owner: EntryModel, node: ApiModel, request: Request, writer: Writer
 ) -> Response | None:
     """Run the request, whole or streamed."""
-    if _over(asked.request):
+    if asked.request.over:
         return await _nothing_left(asked, owner, request, writer)
     if not asked.stream:
         async with answering(node.chain, owner.text, asked.request, asked.stops) as answer:
             text = "".join([piece.text async for piece in answer])
         document = _whole(answer, asked, owner, node.directory(), text)
         return json_response(document, headers=answer_headers(answer.report, node.directory()))
-    async with answering(node.chain, owner.text, asked.request, asked.stops) as answer:
+    async with answering(node.chain, owner.text, asked.request, asked.stops, recorder=request.recorder) as answer:
         await _stream(answer, asked, owner, node, writer)
     return None
 
@@ -174,7 +174,7 @@ async def _stream(
 ) -> None:
     await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
     route = route_json(answer.report.route, node.directory())
-    await writer.send(frame({**_head(answer.session, asked, owner), "route": route}))
+    await writer.send(frame({**_head(answer.session, answer.origin.seed, owner), "route": route}))
     text = rest = ""
     async for piece in answer:
         text += piece.text
@@ -190,10 +190,10 @@ def _end(rest: str, document: dict[str, Any]) -> bytes:
     return (frame({"tokens": [], "text": rest}) if rest else b"") + frame(document)
 
 
-def _head(session: str, asked: ParsedRequest, owner: EntryModel) -> dict[str, Any]:
+def _head(session: str, seed: int, owner: EntryModel) -> dict[str, Any]:
     return {
         "id": session,
-        "seed": asked.request.sampling.seed,
+        "seed": seed,
         "model": owner.spec.name,
         "digest": owner.spec.digest,
     }
@@ -206,7 +206,7 @@ def _whole(
     first = answer.choices[0] if answer.choices else None
     completion = len(asked.request.forced) + len(answer.choices)
     return {
-        **_head(answer.session, asked, owner),
+        **_head(answer.session, answer.origin.seed, owner),
         "tokens": [choice.token for choice in answer.choices],
         "text": text,
         "argmax": first.argmax if first else None,
@@ -221,16 +221,11 @@ def _whole(
     }
 
 
-def _over(request: GenerationRequest) -> bool:
-    """True when the resumed answer had ended: only its last event was lost."""
-    return len(request.forced) >= request.max_tokens or (bool(request.forced) and request.forced[-1] in request.eos_ids)
-
-
 async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Request, writer: Writer) -> Response | None:
     """Resend a finished answer's held-back text and final events, without any hop."""
     rest, reason = await last_words(owner.text, asked.request, asked.stops)
     document = {
-        **_head(request.request_id, asked, owner),
+        **_head(request.request_id, asked.request.sampling.seed, owner),
         "tokens": [],
         "text": rest,
         "argmax": None,
@@ -246,6 +241,6 @@ async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Reques
     if not asked.stream:
         return json_response(document)
     await writer.start(200, SSE_HEADERS)
-    await writer.send(frame(_head(request.request_id, asked, owner)))
+    await writer.send(frame(_head(request.request_id, asked.request.sampling.seed, owner)))
     await writer.send(_end(rest, document))
     return None

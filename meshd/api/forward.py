@@ -5,8 +5,8 @@ messages. Cancellation propagates both ways, including a client disconnect. The 
 that node's membership.
 
 A machine that loses power sends nothing, so a silent entry times out as fast as a route's hop. The forwarding node enforces the
-client's deadline, which keeps running at the entry. An entry lost mid-stream is not replaced: only the client knows what to
-resume from. If only a status line and keep-alives were sent, the next entry is still tried.
+client's deadline, which keeps running at the entry. If an entry is lost mid-stream, the next one continues from the
+stream's journal (`journal.py`), which follows the request as a second message. Older entries neither write nor read one.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from msgspec import Meta
 from meshd.api.app import TYPED_MODEL, App
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
+from meshd.api.journal import Journal, JournalKeeper, Recorder
 from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
 from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
@@ -40,11 +41,12 @@ from meshd.errors import (
     PeerError,
     UnsupportedParameter,
 )
-from meshd.links.codec import Payload
+from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId
 
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
+JOURNAL_S: Final = 30.0  # for the largest journal to cross a slow link
 # The owning entry needs no other headers.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL)
 _WIDENED: Final = ("top_k", "max_tokens", "max_completion_tokens")  # older entries refuse -1 as out of range
@@ -66,6 +68,8 @@ class ForwardedRequest(Payload, frozen=True):
     tenant: str
     body: bytes
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
+    record: bool = False  # the parts may carry notes
+    resume: bool = False  # a `Journal` follows
 
 
 class _Start(Payload, frozen=True):
@@ -73,9 +77,10 @@ class _Start(Payload, frozen=True):
 
     status: Annotated[int, Meta(ge=200, le=599)]
     headers: Annotated[tuple[tuple[_HeaderText, _HeaderText], ...], Meta(max_length=32)]
+    recorded: bool = False  # the entry has obeyed ``record`` and ``resume``
 
 
-class _Whole(_Start, frozen=True):
+class _Whole(_Start, frozen=True, kw_only=True):
     KIND = "whole"
     BODY = "body"
 
@@ -85,8 +90,10 @@ class _Whole(_Start, frozen=True):
 class _Part(Payload, frozen=True):
     KIND = "part"
     BODY = "body"
+    SPARSE = ("notes",)
 
     body: bytes
+    notes: Count = 0  # so many bytes at the start of the body are for the journal
 
 
 class RequestForwarder:
@@ -94,7 +101,7 @@ class RequestForwarder:
 
     Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried once at the
     end, since only the link may have failed. An entry that lacks the route or a parameter may be of an older version, so the
-    others are asked too.
+    others are asked too. Whenever an entry is lost after it has added to the answer, the search begins anew.
     """
 
     def __init__(self, links: Links, directory: Callable[[], Directory]) -> None:
@@ -116,28 +123,33 @@ class RequestForwarder:
         busy: Busy | None = None
         unsupported: Response | None = None
         again = set[NodeId]()
-        left = deque(member.node_id for member in entries(self._directory(), digest))
+        gone = ""
+        left = deque(entries(self._directory(), digest))
         while left:
-            entry = left.popleft()
+            member, had = left.popleft(), way_out.kept.parts
+            entry = member.node_id
             try:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
                 response = await _hand_over(link, replace(request, waited_s=waited_s), way_out)
-                refusal = _refusal_untrusted(response)
-                if refusal.get("code") == NotFound.code:
-                    raise NotReady(f"the entries for this model run a version without {request.path}; upgrade one")
-                if refusal.get("code") != UnsupportedParameter.code and refusal.get("param") not in _WIDENED:
+                if not _lacks_parameter(response, request.path):
                     return await way_out.whole(response)
                 unsupported = response
             except (PeerError, NotReady, Busy) as error:
-                if way_out.answered:  # the client already has tokens, so it must resume by itself
+                if way_out.kept.parts > had:
                     name = self._directory().label(entry)
-                    raise NotReady(f"{name}, which answered in this node's place, is gone: {error.message}") from error
+                    gone = f"{name}, which answered in this node's place, is gone: {error.message}"
+                    if not way_out.kept.complete or isinstance(error, BadFrame):
+                        raise NotReady(gone) from error
+                    same_model = entries(self._directory(), member.advert.offer.digest)
+                    left, again = deque(each for each in same_model if each.node_id != entry), set()
                 last = error
                 busy = error if isinstance(error, Busy) else busy
                 if isinstance(error, LinkLost) and entry not in again:
                     again.add(entry)
-                    left.append(entry)
+                    left.append(member)
+        if gone:
+            raise NotReady(f"{gone}; no other entry could continue the answer")
         if busy is not None:  # carries Retry-After
             raise busy
         if unsupported is not None:
@@ -149,6 +161,14 @@ class RequestForwarder:
         raise NoOtherEntry("no node of this room can take requests for this model now")
 
 
+def _lacks_parameter(response: Response | None, path: str) -> bool:
+    """True if the entry refused what a newer one may accept. Raises NotReady if it lacks the whole route."""
+    refusal = _refusal_untrusted(response)
+    if refusal.get("code") == NotFound.code:
+        raise NotReady(f"the entries for this model run a version without {path}; upgrade one")
+    return refusal.get("code") == UnsupportedParameter.code or refusal.get("param") in _WIDENED
+
+
 def _refusal_untrusted(response: Response | None) -> Json:
     """Return the error of an entry's 400 or 404, else an empty one. Raises BadFrame."""
     if response is None or response.status not in (400, 404):
@@ -157,11 +177,11 @@ def _refusal_untrusted(response: Response | None) -> Json:
 
 
 class _ToClient:
-    """The client's `Writer`, for the entries that are asked in turn. ``answered``: the client has a part of the answer."""
+    """The way to the client, for the entries that are asked in turn. ``kept``: what it has of the answer."""
 
     def __init__(self, writer: Writer) -> None:
         self._writer = writer
-        self.answered = False
+        self.kept = JournalKeeper()
 
     @property
     def started(self) -> bool:
@@ -171,8 +191,9 @@ class _ToClient:
         if not self.started:
             await self._writer.start(status, headers)
 
-    async def send(self, data: bytes) -> None:
-        self.answered = self.answered or not is_comment(data)
+    async def send(self, data: bytes, notes: bytes | None = None) -> None:
+        if not is_comment(data):
+            self.kept.add(data, notes)
         await self._writer.send(data)
 
     async def whole(self, response: Response | None) -> Response | None:
@@ -216,27 +237,48 @@ def _trusted(member: Member, ours: str) -> bool:
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
 
-async def _hand_over(link: Link, request: Request, writer: Writer) -> Response | None:
+async def _hand_over(link: Link, request: Request, way_out: _ToClient) -> Response | None:
     headers = {name: request.headers[name] for name in _FORWARDED if name in request.headers}
     waited_ms = int(request.waited_s * 1000)
+    resume, recorded = way_out.kept.parts > 0, False
     forwarded = ForwardedRequest(
-        request.method, request.path, headers, request.request_id, request.tenant, request.body, waited_ms
+        request.method,
+        request.path,
+        headers,
+        request.request_id,
+        request.tenant,
+        request.body,
+        waited_ms,
+        record=True,
+        resume=resume,
     )
     async with link.watch():
         stream = await link.open(forwarded.message())
         try:  # keep our side open: cancelling it signals the client's disconnect
+            if resume:
+                await _send_journal(stream, way_out.kept.journal())
             while (message := await _next(link, stream)) is not None:
                 if message.kind == _Whole.KIND:
                     whole = _Whole.read_untrusted(message)
                     return Response(whole.status, whole.body, whole.headers)
                 if message.kind == _Start.KIND:
                     start = _Start.read_untrusted(message)
-                    await writer.start(start.status, start.headers)
+                    recorded = start.recorded
+                    await way_out.start(start.status, start.headers)
+                elif resume and not recorded:
+                    raise NotReady(f"{link.peer[:8]} runs a version that would begin the answer anew")
                 else:
-                    await writer.send(_Part.read_untrusted(message).body)
+                    part = _Part.read_untrusted(message)
+                    await way_out.send(part.body[part.notes :], part.body[: part.notes] if recorded else None)
             return None
         finally:
             stream.cancel()
+
+
+async def _send_journal(stream: Stream, journal: Journal) -> None:
+    with trio.move_on_after(JOURNAL_S):
+        return await stream.send(journal.message())
+    raise LinkLost(f"the answer's journal was not taken within {JOURNAL_S:g} s")
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
@@ -262,6 +304,7 @@ class _StreamWriter:
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
         self._started = False
+        self.recorder: Recorder | None = None
         self.answered = False  # the client has a part of the answer
 
     @property
@@ -270,11 +313,17 @@ class _StreamWriter:
 
     async def start(self, status: int, headers: Headers) -> None:
         self._started = True
-        await self._stream.send(_Start(status, tuple(headers)).message())
+        await self._stream.send(_Start(status, tuple(headers), self.recorder is not None).message())
 
     async def send(self, data: bytes) -> None:
-        self.answered = self.answered or not is_comment(data)
-        await self._stream.send(_Part(data).message())
+        notes = b""
+        if not is_comment(data):
+            if self.recorder is not None:
+                if self.recorder.repeats(data):
+                    return
+                notes = self.recorder.take_notes()
+            self.answered = True
+        await self._stream.send(_Part(notes + data, len(notes)).message())
 
 
 async def take_over(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
@@ -288,22 +337,36 @@ async def take_over(app: App, peer: NodeId, message: Message, stream: Stream) ->
 async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
     writer = _StreamWriter(stream)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_cancel_when_left, stream, nursery.cancel_scope)
         try:
-            response = await app.take_over(_request_untrusted(message, peer), writer)
+            read = ForwardedRequest.read_untrusted(message)
+            if read.record:
+                writer.recorder = Recorder(await _receive_journal(stream) if read.resume else Journal())
+            nursery.start_soon(_cancel_when_left, stream, nursery.cancel_scope)
+            response = await app.take_over(_request(read, peer, writer.recorder), writer)
+            if response is None and writer.recorder is not None:
+                writer.recorder.check_replayed()
         except Exception as error:
             known = leaf_error(error)
             if known is None:
                 raise
-            if isinstance(known, NotReady | Busy) and not writer.answered:  # let the peer try another entry
+            replaceable = writer.recorder is not None or not writer.answered
+            if isinstance(known, NotReady | Busy) and replaceable:  # let the peer try another entry
                 stream.fail(known)
                 nursery.cancel_scope.cancel()
                 return
+            writer.recorder = None  # the error is new to the client, however far the replay got
             response = await _told(known, writer)
         if response is not None:
-            await stream.send(_Whole(response.status, tuple(response.headers), response.body).message())
+            await stream.send(_Whole(response.status, tuple(response.headers), body=response.body).message())
         await stream.end()
         nursery.cancel_scope.cancel()
+
+
+async def _receive_journal(stream: Stream) -> Journal:
+    with trio.move_on_after(JOURNAL_S):
+        if (message := await stream.receive()) is not None:
+            return Journal.read_untrusted(message)
+    raise NotReady("the journal of the answer to continue did not arrive")
 
 
 async def _told(error: MeshdError, writer: Writer) -> Response | None:
@@ -322,16 +385,16 @@ async def _cancel_when_left(stream: Stream, scope: trio.CancelScope) -> None:
         scope.cancel()
 
 
-def _request_untrusted(message: Message, peer: NodeId) -> Request:
-    read = ForwardedRequest.read_untrusted(message)
+def _request(read: ForwardedRequest, peer: NodeId, recorder: Recorder | None) -> Request:
     return Request(
         method=read.method,
         path=read.path,
         headers={name: read.headers[name] for name in _FORWARDED if name in read.headers},
-        body=message.body,
+        body=read.body,
         client=f"node {peer}",
         request_id=read.id,
         tenant=read.tenant,
         passed_on=True,
         waited_s=read.waited_ms / 1000,
+        recorder=recorder,
     )

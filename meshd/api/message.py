@@ -17,10 +17,13 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from types import MappingProxyType
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 from meshd.errors import CallerError, MeshdError, NotFound
+
+if TYPE_CHECKING:
+    from meshd.api.journal import Recorder
 
 Headers = tuple[tuple[str, str], ...]
 
@@ -51,7 +54,7 @@ class Request:
     """One request. ``client`` is the peer's address, and ``user`` owns its socket if that is on this device (see
     `meshd.system.socket_owner`). ``tenant`` names the key it came with ("" for the room's own), so that cached prompts are never
     shared between keys. ``right`` and ``proven`` are the `Caller`'s. ``passed_on`` marks a forwarded request. ``waited_s`` is the
-    time already spent, which counts against its deadline."""
+    time already spent, which counts against its deadline. ``recorder`` lets another entry continue a forwarded answer."""
 
     method: str
     path: str
@@ -66,6 +69,7 @@ class Request:
     user: int | None = None
     right: Right = Right.NONE
     proven: bool = False
+    recorder: Recorder | None = None
 
     def later(self, seconds: float) -> Request:
         """Return a copy that has waited ``seconds`` longer."""

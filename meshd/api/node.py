@@ -60,7 +60,7 @@ class Forwarder(Protocol):
     """Forwards a request, marked ``passed_on``, to another entry's `App.take_over`.
 
     ``digest`` is the required model ("": this node's). ``deadline_s`` is the client's deadline. Raises NoOtherEntry if there is
-    no such entry, NotReady if none answered or one was lost mid-stream, and DeadlineExceeded if the answer is not complete in
+    no such entry, NotReady if none answered or could continue a stream, and DeadlineExceeded if the answer is not complete in
     time.
     """
 

@@ -6,7 +6,6 @@ a failure it sends one error event and no ``[DONE]``. Choices run one after anot
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,6 +25,7 @@ from meshd.api.body import (
     EntryModel,
 )
 from meshd.api.completion_request import CompletionRequest
+from meshd.api.journal import Recorder
 from meshd.api.message import Response, Writer, dump_json, json_response
 from meshd.api.next_turn import history_request
 from meshd.api.node import ApiModel
@@ -89,7 +89,13 @@ COMPLETION = _Shape("text_completion", "text_completion", "cmpl-", chat=False)
 
 
 async def answer_openai(
-    shape: _Shape, wanted: CompletionRequest, owner: EntryModel, node: ApiModel, writer: Writer
+    shape: _Shape,
+    wanted: CompletionRequest,
+    owner: EntryModel,
+    node: ApiModel,
+    writer: Writer,
+    *,
+    recorder: Recorder | None,
 ) -> Response | None:
     """Run a request and format its answer in ``shape``."""
     cut = () if wanted.cut_to is None else (("X-Mesh-Max-Tokens", str(wanted.cut_to)),)
@@ -111,7 +117,9 @@ async def answer_openai(
             await writer.send(frame({**head, "choices": [], "mesh": mesh}))
 
     for index, request in enumerate(wanted.generations):
-        async with answering(node.chain, owner.text, request, wanted.stops, markup=wanted.markup) as answer:
+        async with answering(
+            node.chain, owner.text, request, wanted.stops, markup=wanted.markup, recorder=recorder
+        ) as answer:
             head = head or _head(shape, answer, owner, stream=wanted.stream)
             choice = _ChoiceWriter(index, answer, wanted, owner.text, chat=shape.chat)
             if wanted.stream and index == 0:
@@ -144,7 +152,7 @@ def _head(shape: _Shape, answer: AnswerStream, owner: EntryModel, *, stream: boo
     return {
         "id": shape.prefix + answer.session,
         "object": shape.chunk_kind if stream else shape.kind,
-        "created": int(time.time()),
+        "created": answer.origin.created,
         "model": owner.spec.name,
         "system_fingerprint": owner.spec.digest,
     }

@@ -51,6 +51,11 @@ class GenerationRequest:
         """Whether it needs an exit that reads guides (`Offer.guides`)."""
         return self.constraint is not None or self.score_prompt
 
+    @property
+    def over(self) -> bool:
+        """Whether the forced ids are the whole answer already."""
+        return len(self.forced) >= self.max_tokens or (bool(self.forced) and self.forced[-1] in self.eos_ids)
+
 
 @dataclass(frozen=True, slots=True)
 class HopReport:

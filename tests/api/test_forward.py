@@ -253,12 +253,12 @@ async def in_peace(_net: FakeNet, _node: NodeId) -> None:
         ("/chain", in_peace, "deadline_exceeded"),
     ],
 )
-def test_a_stream_that_was_begun_ends_with_an_event_that_says_why(
+def test_a_stream_that_nobody_continues_ends_with_an_event_that_says_why(
     path: str, happens: Callable[[FakeNet, NodeId], Awaitable[None]], code: str
 ) -> None:
-    """As one does that the asked node owns. Another entry would begin anew, so it is the client who goes on there."""
-    first, second = Rig(FakeChain(IDS, hold_at=3)), Rig(FakeChain(IDS))
-    answer = over_http(first, second, path, happens, deadline_ms=2500)
+    """As one does that the asked node owns."""
+    first, second = Rig(FakeChain(IDS, hold_at=3)), draining()
+    answer = over_http(first, second, path, happens, deadline_ms=2500 if happens is in_peace else 9000)
     (*events, last) = [json.loads(event) for event in re.findall(rb"data: (.*)\n\n", answer)]
     assert last["error"]["code"] == code
     assert not any("error" in event for event in events)

@@ -1,0 +1,188 @@
+"""The journal of a forwarded stream, from which another entry continues it.
+
+The owning entry records the chain's events and sends these notes with the parts that they caused. The forwarding node keeps
+them unread. The next entry replays them through the same handler, which brings its detokenizer, stop strings and tool parser to
+the same state, and drops the parts that the client has. Its chain takes the recorded ids as ``forced``, so none is drawn twice.
+
+Invariant: the notes that were sent cover every part that was sent. A checksum proves that the dropped parts are the client's.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Final
+
+import trio
+from msgspec import Meta, Struct, structs
+
+from meshd.chain.request import Chain, Event, Events, Finished, GenerationRequest, RouteUse, Started, Timings, Tokens
+from meshd.errors import BadFrame, NotReady
+from meshd.links.codec import Count, Packed, pack, unpack_untrusted
+
+MAX_NOTES_BYTES: Final = 8 << 20  # about 100,000 tokens, or 20,000 with 20 alternatives each
+
+
+class AnswerOrigin(Struct, frozen=True, array_like=True):
+    """What an answer takes from chance and from the clock. ``created`` is a Unix time."""
+
+    seed: Annotated[int, Meta(ge=0)]
+    created: Count
+
+
+class _Note(Struct, frozen=True, omit_defaults=True):
+    """An answer's origin, or one of its events."""
+
+    origin: AnswerOrigin | None = None
+    started: Started | None = None
+    tokens: Tokens | None = None
+    finished: Finished | None = None
+
+
+class Journal(Packed, frozen=True):
+    """The notes so far, and the number and checksum of the parts that the client has."""
+
+    KIND = "journal"
+
+    notes: tuple[bytes, ...] = ()
+    parts: Count = 0
+    checksum: Count = 0
+
+
+def _checksum(before: int, part: bytes) -> int:
+    """Reports of the route do not count: each entry has its own names and timings for it."""
+    return before if b'"route":[' in part else zlib.crc32(part, before)
+
+
+class JournalKeeper:
+    """The forwarding node's side: what the client has got."""
+
+    def __init__(self) -> None:
+        self.parts = 0
+        self._checksum = self._size = 0
+        self._notes: list[bytes] | None = []
+
+    def add(self, part: bytes, notes: bytes | None) -> None:
+        """Count a part. ``notes`` is None if its entry is of a version that records nothing."""
+        self.parts += 1
+        self._checksum = _checksum(self._checksum, part)
+        self._size += len(notes or b"")
+        if notes is None or self._size > MAX_NOTES_BYTES:
+            self._notes = None
+        elif notes and self._notes is not None:
+            self._notes.append(notes)
+
+    @property
+    def complete(self) -> bool:
+        """False once notes are missing: no entry can continue the answer then."""
+        return self._notes is not None
+
+    def journal(self) -> Journal:
+        return Journal(tuple(self._notes or ()), self.parts, self._checksum)
+
+
+@dataclass(slots=True)
+class _Recorded:
+    """One answer of the journal. A request has one for each of its choices."""
+
+    origin: AnswerOrigin
+    events: deque[Event] = field(default_factory=deque)
+
+
+class Recorder:
+    """The owning entry's side: replays a journal, then records what follows. Raises BadFrame."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._past = _answers_untrusted(journal)
+        self._new: list[_Note] = []
+        self._parts_left, self._wanted, self._checksum = journal.parts, journal.checksum, 0
+
+    @asynccontextmanager
+    async def generate(
+        self, chain: Chain, request: GenerationRequest, origin: AnswerOrigin
+    ) -> AsyncIterator[tuple[Events, AnswerOrigin]]:
+        """Like `Chain.generate`, for the request's next answer. One that had begun keeps its own origin."""
+        if self._past:
+            past = self._past.popleft()
+        else:
+            past = _Recorded(origin)
+            self._new.append(_Note(origin))
+        ids = [choice.token for event in past.events if isinstance(event, Tokens) for choice in event.choices]
+        sampling = structs.replace(request.sampling, seed=past.origin.seed)
+        rest = replace(request, forced=(*request.forced, *ids), sampling=sampling)
+        async with AsyncExitStack() as stack:
+            live = None
+            if ids and rest.over and not isinstance(past.events[-1], Finished):  # only the report was lost
+                reason = "stop" if ids[-1] in rest.eos_ids else "length"
+                past.events.append(Finished(reason, (), RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0)))
+            if not (past.events and isinstance(past.events[-1], Finished)):
+                live = await stack.enter_async_context(chain.generate(rest))
+                if past.events:
+                    await anext(live, None)  # the recorded start stands for this one
+            yield _Replay(past.events, live, self._new), past.origin
+
+    def repeats(self, part: bytes) -> bool:
+        """Return True if the client has this part already. Raises NotReady if it has another in its place."""
+        if not self._parts_left:
+            return False
+        self._parts_left -= 1
+        self._checksum = _checksum(self._checksum, part)
+        if not self._parts_left:
+            self.check_replayed()
+        return True
+
+    def check_replayed(self) -> None:
+        """Raise NotReady unless the replay gave exactly what the client has."""
+        if self._parts_left or self._checksum != self._wanted:
+            raise NotReady("the next entry words the answer differently, so it cannot continue it")
+
+    def take_notes(self) -> bytes:
+        """Return what was recorded since the last call."""
+        notes = pack(self._new) if self._new else b""
+        self._new.clear()
+        return notes
+
+
+class _Replay:
+    """Implements `Events`: the recorded ones, then those of ``live``, which are added to ``notes``."""
+
+    def __init__(self, past: deque[Event], live: Events | None, notes: list[_Note]) -> None:
+        self._past, self._live, self._notes = past, live, notes
+
+    def __aiter__(self) -> _Replay:
+        return self
+
+    async def __anext__(self) -> Event:
+        if self._past:
+            await trio.lowlevel.checkpoint()
+            return self._past.popleft()
+        if self._live is None:
+            raise StopAsyncIteration
+        event = await anext(self._live)
+        if isinstance(event, Tokens):
+            self._notes.append(_Note(tokens=event))
+        else:
+            self._notes.append(_Note(started=event) if isinstance(event, Started) else _Note(finished=event))
+        return event
+
+    def stop(self) -> None:
+        if self._live is not None:
+            self._live.stop()
+
+
+def _answers_untrusted(journal: Journal) -> deque[_Recorded]:
+    if sum(map(len, journal.notes)) > MAX_NOTES_BYTES:
+        raise BadFrame(f"a journal exceeds {MAX_NOTES_BYTES} bytes")
+    answers = deque[_Recorded]()
+    for notes in journal.notes:
+        for note in unpack_untrusted(notes, list[_Note]):
+            if note.origin is not None:
+                answers.append(_Recorded(note.origin))
+            elif answers and (event := note.started or note.tokens or note.finished):
+                answers[-1].events.append(event)
+            else:
+                raise BadFrame("a journal has a note that belongs to no answer")
+    return answers
