@@ -1,6 +1,7 @@
 """The name that was typed is the name that is shown, on every node, and the long name still works."""
 
 import io
+import json
 import sys
 from pathlib import Path
 
@@ -59,6 +60,9 @@ def test_apps_see_the_typed_name_at_every_node(tmp_path, monkeypatch, capsys):
                     for name in ("llama3.2", "llama3.2:3b", LONG):
                         body = {"model": name, "prompt": "a", "max_tokens": 1}
                         assert node.post("/v1/completions", body)["model"] == name
+                assert run(["show", "llama3.2", "--state-dir", "two", "--json"]) == 0
+                facts = json.loads(capsys.readouterr().out)
+                assert (facts["source"], facts["full_name"], facts["size_mb"] > 0) == ("the room", LONG, True)
                 assert run(["run", LONG]) == 0
                 until(lambda: LONG in shown(one) and LONG in shown(two), "the long name at both")
     finally:
