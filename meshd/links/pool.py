@@ -231,9 +231,11 @@ class LinkPool:
                 self._nursery = nursery
                 nursery.start_soon(self._accept_all, listeners)
                 task_status.started(bound(listeners))
-                await trio.sleep_forever()
+                try:
+                    await trio.sleep_forever()
+                finally:  # the nursery refuses tasks some time before it is left
+                    self._closing = True
         finally:
-            self._closing = True
             self._nursery = None
             self._waiting.close()
 

@@ -565,6 +565,26 @@ def test_a_pair_keeps_a_bounded_number_of_connections() -> None:
     run(test)
 
 
+@pytest.mark.parametrize("turns", range(12))
+def test_a_dial_while_the_pool_stops_fails_as_any_other(turns) -> None:
+    async def test() -> None:
+        a, stop = Node(KEYS[0], RING, {KEYS[1].node_id: [Endpoint("127.0.0.1", 1)]}), trio.CancelScope()
+
+        async def serve(task_status) -> None:
+            with stop:
+                await a.pool.run(await listen(LOOPBACK), task_status=task_status)
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve)
+            stop.cancel()
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            with pytest.raises(PeerError):
+                await a.pool.get(KEYS[1].node_id)
+
+    run(test)
+
+
 def test_draining_closes_politely_and_takes_no_more() -> None:
     async def test() -> None:
         book: dict[NodeId, Sequence[Endpoint]] = {}
