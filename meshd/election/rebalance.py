@@ -1,7 +1,7 @@
 """Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
 
 A move must do one of these:
-1. Leave fewer layers uncovered.
+1. Leave fewer layers uncovered, or take over layers from a neighbour that can then do so.
 2. Reduce the replica deficit, by moving elsewhere.
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
@@ -166,9 +166,26 @@ class _View:
         # While a sole replica reloads, its layers are away. That costs nothing if the room cannot answer anyway.
         return sole and not beside and self.answers
 
+    def _relieves(self, new: LayerRange) -> bool:
+        """True if growing to ``new`` lets a neighbour reach the gap on its other side, for which it has no memory now."""
+        old, sizes = self.old, self.sizes
+        for other in self.others if new.covers(old) else ():
+            theirs, budget = other.layers, weight_budget(other.capacity_mb, self.settings)
+            if theirs is None or theirs.end > sizes.num_layers:
+                continue
+            if theirs.start <= old.end < new.end < theirs.end < sizes.num_layers and not self.replicas[theirs.end]:
+                before, after = (sizes.reach(start, budget, sizes.num_layers) for start in (old.end, new.end))
+                if before <= theirs.end < after:
+                    return True
+            if 0 < theirs.start < new.start < old.start <= theirs.end and not self.replicas[theirs.start - 1]:
+                before, after = (sizes.reach_back(end, budget, 0) for end in (old.start, new.start))
+                if after < theirs.start <= before:
+                    return True
+        return False
+
     def _why(self, new: LayerRange, *, cooled: bool) -> str:
         after = self.worth(new)
-        if after.uncovered < self.now.uncovered:
+        if after.uncovered < self.now.uncovered or (self.now.uncovered and self._relieves(new)):
             return "gap"
         if after.uncovered > self.now.uncovered or not cooled:
             return ""

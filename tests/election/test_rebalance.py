@@ -52,6 +52,17 @@ def test_a_third_replica_goes_where_one_is_alone_once_it_has_cooled() -> None:
     assert move(device(1, (0, 15)), *others, cooled=False) is None
 
 
+def test_a_gap_closes_in_two_moves_where_its_neighbour_is_full() -> None:
+    for mine, middle, end, grown, shifted in (
+        ((0, 8), (8, 26), (28, 30), (0, 10), (10, 28)),
+        ((22, 30), (4, 22), (0, 2), (20, 30), (2, 20)),
+    ):
+        full, last = device(2, middle, 160), device(3, end, 90)
+        assert move(full, device(1, mine, 160), last, cooled=False) is None
+        assert move(device(1, mine, 160), full, last, cooled=False).layers == LayerRange(*grown)
+        assert move(full, device(1, grown, 160), last, cooled=False).layers == LayerRange(*shifted)
+
+
 def test_a_last_replica_never_leaves() -> None:
     assert move(device(1, (0, 15)), device(2, (15, 30)), device(3, (15, 30))) is None
 
