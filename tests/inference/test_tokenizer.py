@@ -17,7 +17,7 @@ from meshd.inference.text.detokenize import Detokenizer
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.worker import encoder
 from meshd.inference.text.worker.tokenizer import TextModel
-from meshd.inference.worker.loop import _token_table
+from meshd.inference.worker.sampling import _token_table
 from tests.inference.tokenizers_on_disk import byte_level, spaced
 
 Messages = list[dict[str, Any]]
