@@ -1,5 +1,6 @@
 """Whole daemons whose network is cut in half, while a shared file carries their beacons."""
 
+import pytest
 import trio
 
 from meshd.api.views import peer_json
@@ -43,6 +44,7 @@ class CutInHalf(Script):
         await until(lambda: {states(a)[b.name] for a, b in apart} == {"alive"}, 3)
 
 
+@pytest.mark.slow
 def test_each_half_fills_its_gaps_and_calls_no_node_dead():
     result = run(1, Plan("live"), CutInHalf)
     assert not result.broken

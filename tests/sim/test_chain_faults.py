@@ -23,6 +23,7 @@ def _run(seeds: range) -> list[Tally]:
 
 
 @pytest.mark.parametrize("batch", range(10))
+@pytest.mark.slow
 def test_rotating_seeds(batch: int) -> None:
     tallies = _run(range(BASE + batch * BATCH, BASE + (batch + 1) * BATCH))
     assert sum(tally.answered for tally in tallies) > sum(tally.requests for tally in tallies) // 4

@@ -38,6 +38,7 @@ def test_one_client_waits_for_the_load_and_two_seconds_at_most(capacities, load_
 
 
 @ROOMS
+@pytest.mark.slow
 def test_two_clients_take_turns_and_loading_takes_half_of_the_time_at_most(capacities, load_s):
     async def play(script):
         devices = await room_for_one(script, capacities, load_s)

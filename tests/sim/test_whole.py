@@ -56,6 +56,7 @@ def test_rotating_seeds(batch: int) -> None:
     assert tally["faults"] > 2 * BATCH
 
 
+@pytest.mark.slow
 def test_a_seed_with_several_models() -> None:
     assert all(row["loads"] and row["answered"] >= 3 for row in _run(BASE, 1, "--mode", "models", *SMALL))
 
@@ -66,6 +67,7 @@ def test_many_seeds_with_several_models(batch: int) -> None:
     _run(BASE + 2_000_000 + batch * BATCH, BATCH, "--mode", "models", "--nodes", "5", "--watch-s", "70")
 
 
+@pytest.mark.slow
 def test_a_seed_with_the_rooms_list() -> None:
     assert all(row["changes"] and row["answered"] for row in _run(BASE, 1, "--mode", "list", *SMALL))
 
@@ -76,6 +78,7 @@ def test_many_seeds_with_the_rooms_list(batch: int) -> None:
     _run(BASE + 3_000_000 + batch * BATCH, BATCH, "--mode", "list", "--nodes", "5")
 
 
+@pytest.mark.slow
 def test_a_seed_repeats() -> None:
     first, again = (_run(BASE, 1, *SMALL)[0] for _ in range(2))
     assert (first["trace"], first["simulated_s"]) == (again["trace"], again["simulated_s"])
