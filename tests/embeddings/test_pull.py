@@ -54,6 +54,14 @@ def test_the_hub_gives_the_same_model_and_repairs_it(folder, tmp_path):
     assert (model.path / tensor.file).read_bytes() == intact
 
 
+def test_a_repository_with_a_config_and_only_ggufs_gives_a_gguf(folder, tmp_path):
+    (folder / "model.safetensors").unlink()
+    tiny.bert_gguf(folder / "tiny-F32.gguf", pooling=1)
+    with Hub(folder).running() as hub:
+        model = pulled("org/name", tmp_path, endpoint=hub.endpoint)
+    assert (model.name, model.embedder.task) == ("org/name:F32", "embedding")
+
+
 def test_a_quantised_folder_stays_close(folder, tmp_path):
     exact, small = pulled(folder, tmp_path), pulled(folder, tmp_path, quantize="Q8_0")
     assert (small.name, small.spec.dtype) == ("tiny:Q8_0", "Q8_0")

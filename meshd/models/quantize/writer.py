@@ -56,7 +56,8 @@ class _Rows:
 def as_embedder(source: Source, repository: HubRepository | None) -> Source:
     """``source``, to become a GGUF of 16 bits if it is the checkpoint of an embedder, which only llama.cpp computes."""
     plain = source.kind != "gguf" and not (source.tag or source.mixture)
-    if plain and is_embedder_checkpoint(repository or Path(source.place)):
+    embeds = plain and is_embedder_checkpoint(repository or Path(source.place))
+    if embeds and (repository is None or repository.has_checkpoint()):  # GGUF files may have a config beside them
         return replace(source, quantised=True, mixture="F16")
     return source
 
