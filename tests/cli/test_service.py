@@ -178,3 +178,14 @@ def test_a_cron_that_may_not_know_reboot_is_pointed_out(
 
 def test_the_program_is_the_one_of_this_environment() -> None:
     assert choose(per_user=True, state=None).program == Path(sys.executable).with_name("meshd")
+
+
+def test_a_user_without_a_name_has_no_service_to_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def nameless() -> str:
+        raise KeyError("getpwuid(): uid not found: 1234")
+
+    monkeypatch.setattr("getpass.getuser", nameless)
+    assert run(["stop", "--state-dir", str(tmp_path)]) == 0
+    assert "no node runs" in capsys.readouterr().out
