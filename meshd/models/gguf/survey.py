@@ -28,7 +28,7 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     """The survey of ``model``, whose config is in ``folder``. None if it needs none."""
     if not needs_survey(model):
         return None
-    command = [sys.executable, "-m", "meshd.inference.llama_engine.survey", str(folder)]
+    command = [sys.executable, "-P", "-m", "meshd.inference.llama_engine.survey", str(folder)]
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")

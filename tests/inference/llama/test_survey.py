@@ -56,6 +56,12 @@ def test_it_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride, cac
     assert_exact(source, model.path)
 
 
+def test_a_script_in_the_working_folder_is_not_taken_for_a_package(tmp_path, monkeypatch):
+    (tmp_path / "gguf.py").write_text("raise SystemExit('a script of the user')\n")
+    monkeypatch.chdir(tmp_path)
+    assert pulled(tmp_path, "gpt2", layers=2)[1].manifest.survey is not None
+
+
 def test_a_type_that_only_the_library_knows_is_computed(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf", kind="Q2_0", layers=2)
     model = pull(str(source), ModelStore.under(tmp_path), quantised=True)
