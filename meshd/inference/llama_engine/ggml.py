@@ -23,6 +23,7 @@ Array = Any  # numpy has no types of its own here, see pyproject.toml
 F32, F16 = 0, 1
 """The library's ids of these types."""
 COMPUTE: Final = 16  # the flag of a node that is to be computed
+VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # they compute nothing
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)

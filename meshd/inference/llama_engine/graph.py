@@ -23,6 +23,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.cell_lists import ListedAttention, lacks_cell_list
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
+    VIEW_OPERATORS,
     Array,
     CpuBackend,
     GgmlTensor,
@@ -39,7 +40,6 @@ LOGITS: Final = "result_output"
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _RECORDED: Final = 1 << 30  # a flag of ours, on the nodes of a graph that is known
-_NO_WORK: Final = ("NONE", "VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ class _Program:
         self._steps: list[Callable[[], None]] = []
         self._given = self._result = np.empty(0)
         entry, leave, matmul = what.entry.encode(), what.leave.encode(), what.matmul
-        product, no_work = operator("MUL_MAT"), set(map(operator, _NO_WORK))
+        product, no_work = operator("MUL_MAT"), set(map(operator, ("NONE", *VIEW_OPERATORS)))
         waiting: list[GgmlTensor] = []
 
         def then(step: Callable[[], None]) -> None:

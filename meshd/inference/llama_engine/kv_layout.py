@@ -21,12 +21,11 @@ from typing import Final
 import numpy as np
 
 from meshd.inference.llama_engine.devices import backend_call
-from meshd.inference.llama_engine.ggml import F16, Array, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, function, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)  # buffer, tensor, data, offset, size
 _COPY_MANY: Final = ctypes.CFUNCTYPE(None, *[_ADDRESS] * 5, _SIZE)  # the same as arrays, and their length
-_VIEWS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")
 
 
 class _Buffer(ctypes.Structure):
@@ -80,7 +79,7 @@ class HeadMajorCache:
     def _caches(self, nodes: Sequence[GgmlTensor]) -> dict[int, int]:
         """The caches that can change their layout, each with its number of heads."""
         written = {node.view_src for node in nodes if node.op == self._writes and node.type == F16}
-        views = {self._writes, *map(operator, _VIEWS)}
+        views = {self._writes, *map(operator, VIEW_OPERATORS)}
         heads: dict[int, int] = {}
         for node in (node for node in nodes if node.op not in views):
             for index, address in enumerate(filter(None, node.src)):
