@@ -1,4 +1,4 @@
-"""The served model: all that this node has of it. `node.serving` writes this object; the other services read it."""
+"""The served model: all that this node has of it. `hosting.serving` writes this object; the other services read it."""
 
 from __future__ import annotations
 
