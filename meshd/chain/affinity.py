@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.directory import Directory
-from meshd.routing.splits import USUAL_ANSWER_TOKENS
+from meshd.routing.splits import USUAL_ANSWER_TOKENS, outgrown
 from meshd.vocabulary import Route
 
 BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
@@ -24,4 +24,6 @@ def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -
 
 def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
     """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice."""
+    if outgrown(directory, warm, rows, max_tokens):
+        return False
     return expected_s(directory, warm, rows - cached, max_tokens) <= expected_s(directory, cold, rows, max_tokens)

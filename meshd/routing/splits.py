@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
-from meshd.directory import Member
+from meshd.directory import Directory, Member
 from meshd.routing.candidates import idle_layer_ms
 from meshd.routing.speedup import HOP_S, MOST_STAGES, token_s
 from meshd.vocabulary import Hop, LayerRange, Route
@@ -80,7 +80,7 @@ def best_split(members: Sequence[Member], work: RequestShape) -> Split | None:
     found = [
         (_times(team[:count], hops, work), hops)
         for count in range(2, min(len(team), MOST_STAGES) + 1)
-        if _fits(team[:count], work)
+        if _fits(team[:count], work.prompt_len, work.max_tokens)
         for head_layers in (work.head_layers, 0.0)  # only a prompt's last row passes the head
         if (hops := split_route(team[:count], work.stride, head_layers))
     ]
@@ -105,9 +105,15 @@ def split_route(team: Sequence[Member], stride: int = 1, head_layers: float = 0.
     )
 
 
-def _fits(team: Sequence[Member], work: RequestShape) -> bool:
+def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: int) -> bool:
+    """Whether ``route`` is a split that lacks the memory for this request, as when a chat has grown since its first turn."""
+    team = [member for hop in route if (member := directory.get(hop.node_id)) and can_split(member)]
+    return len(team) == len(route) > 1 and not _fits(team, prompt_len, max_tokens)
+
+
+def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
     """A part's state takes the memory of the whole, and the last survivor would have to hold all parts."""
-    tokens = work.prompt_len + min(work.max_tokens, _LONG_ANSWER_TOKENS)
+    tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
     return all(member.advert.offer.split_tokens >= len(team) * tokens for member in team)
 
 

@@ -7,8 +7,9 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.chain.affinity import goes_back
 from meshd.routing.bandit import BanditPlanner
-from meshd.routing.splits import Guessing, RequestShape, best_split
+from meshd.routing.splits import Guessing, RequestShape, best_split, split_route
 from meshd.vocabulary import Health
 from tests.routing.rooms import DIGEST, change, member, node, room, rows
 
@@ -93,3 +94,14 @@ def test_a_busy_room_has_lanes():
 def test_a_released_replica_takes_no_part():
     directory = room(*replicas(4), member(2, (0, 30), layer_ms=4))
     assert len(BanditPlanner().choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
+
+
+def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
+    team = replicas(4, 4, split_tokens=4000)
+
+    def stays(route, rows):
+        return goes_back(room(*team), route, split_route(team[1:]), rows=rows, cached=rows - 20, max_tokens=100)
+
+    assert stays(split_route(team), 1900)
+    assert not stays(split_route(team), 1901)
+    assert stays(split_route(team[:1]), 3000)
