@@ -66,6 +66,8 @@ def _prompt(recorder: Recorder, room: LocalRoom) -> None:
             for first, how in ((1000, {}), (5000, ALONE))
         )
     shared_s, alone_s = (answer["timings"]["ttft_ms"] / 1e3 for answer in (shared, alone))
+    if shared["recoveries"] or alone["recoveries"]:
+        raise RuntimeError("a prompt was hedged")
     layers = [hop["layers"] for hop in shared["route"]]
     recorder.row(what="first token, s", ratio=shared_s / alone_s, shared=shared_s, alone=alone_s, layers=layers)
 

@@ -544,7 +544,10 @@ class Entry:
             failed = failure is not None
             if request.sticky and core.unfinished and isinstance(failure, DeadlineExceeded | None):
                 self._unfinished.keep(_prompt_hash(request, spec), core.unfinished)
-            parts.planner.finish(planned, core.route, tokens=tokens, seconds=now - began, failed=failed, now=now)
+            ttft_s = max(0.0, answer.token_times[0] - began) if answer.token_times else 0.0
+            parts.planner.finish(
+                planned, core.route, tokens=tokens, seconds=now - began, failed=failed, now=now, ttft_s=ttft_s
+            )
         if isinstance(failure, Busy):
             failure = self._too_little_memory(request, spec) or failure
         if failure is not None:

@@ -161,6 +161,7 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 
 CANDIDATES: Final = 8
 _QUIET_ALPHA: Final = 16.0  # with no load to spread, nearly every request takes the fastest route
+_SPLIT_TRIALS: Final = 2.5  # samples before a split is judged: the first has a cold draft model, and texts differ
 _DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
 
 
@@ -203,6 +204,8 @@ class BanditPlanner:
         self._round_robin = round_robin
         self._rng = Random(seed)  # noqa: S311 - spreads load, guards nothing
         self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
+        # Without the prompt and without other answers, so that unlike requests can be compared.
+        self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
         self.hearsay = Hearsay(half_life_s)
         self._penalties = Penalties()
         self._outstanding: dict[NodeId, int] = {}
@@ -235,15 +238,10 @@ class BanditPlanner:
             return self._planned(
                 directory, digest, self._fallback(holders, num_layers, self._rng, now), "greedy-fallback"
             )
-        team = self._idle_team(directory, digest, holders) if work else []
-        split = best_split(team, work) if work else None
-        if split and not self._crosses_penalty(directory.self_id, split.hops, now):
-            self._room(digest).split = split
-            if split.for_prompt:  # an arm's speed is that of whole answers, and says little about this one
-                return self._planned(directory, digest, split.hops, "exploit")
-            candidates = [self._split_candidate(digest, split, holders, now), *candidates]
+        if work and (together := self._in_a_quiet_room(directory, digest, holders, candidates, work, now=now)):
+            return self._planned(directory, digest, *together)
         self.hearsay.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
-        draw = self._draw(candidates, quiet=len(team) > 1 and work is not None and work.guessing.chance > 0)
+        draw = self._draw(candidates)
         index, mode = draw.pick(self._rng)
         if self._round_robin and mode == "exploit":
             index = self._room(digest).turns.pick([each.hops for each in candidates], draw.weights)
@@ -283,7 +281,17 @@ class BanditPlanner:
         for hop in route.hops:
             self._outstanding[hop.node_id] = self._outstanding.get(hop.node_id, 0) + 1
 
-    def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
+    def finish(
+        self,
+        route: PlannedRoute,
+        ran: Route,
+        *,
+        tokens: int,
+        seconds: float,
+        failed: bool,
+        now: float,
+        ttft_s: float = 0.0,
+    ) -> None:
         """Record the outcome. The speed goes to the route that ran; a replaced route counts as failed."""
         self._last_now = now
         for hop in route.hops:
@@ -300,6 +308,8 @@ class BanditPlanner:
             epoch = self._room(route.digest).topology.epoch
             if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
                 self.hearsay.renew(produced)
+            if not self._outstanding:
+                self._decoding.record(produced, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
 
     # --- what is shown and kept ---------------------------------------------------------------------------------------
 
@@ -372,6 +382,36 @@ class BanditPlanner:
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:CANDIDATES]
 
+    def _in_a_quiet_room(
+        self,
+        directory: Directory,
+        digest: str,
+        holders: Sequence[Holder],
+        lanes: list[Candidate],
+        work: RequestShape,
+        *,
+        now: float,
+    ) -> tuple[Route, str] | None:
+        """The fastest route and its mode, if idle replicas could share the request; else None."""
+        room, team = self._room(digest), self._idle_team(directory, digest, holders)
+        split = best_split(team, work)
+        if split and self._crosses_penalty(directory.self_id, split.hops, now):
+            split = None
+        room.split = split or room.split
+        if split and split.for_prompt:
+            return split.hops, "exploit"
+        if len(team) < 2 or not work.guessing.chance:
+            return None
+        candidates = [
+            replace(each, arm=self._decoding.view(arm_key(digest, each.hops), epoch=room.topology.epoch, now=now))
+            for each in ([self._split_candidate(digest, split, holders, now), *lanes] if split else lanes)
+        ]
+        if split and candidates[0].arm.mass < _SPLIT_TRIALS:
+            return split.hops, "scout"
+        alpha = max(self._alpha, _QUIET_ALPHA)
+        index, mode = draw_of(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)
+        return candidates[index].hops, mode
+
     def _idle_team(self, directory: Directory, digest: str, holders: Iterable[Holder]) -> list[Member]:
         """The replicas that could share an answer; none while any entry has another request."""
         if self._outstanding or any(member.health.in_flight for member in directory.peers if member.routable):
@@ -386,9 +426,8 @@ class BanditPlanner:
         alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
         return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
 
-    def _draw(self, candidates: list[Candidate], *, quiet: bool = False) -> Draw:
-        alpha = max(self._alpha, _QUIET_ALPHA) if quiet else self._alpha
-        return draw_of(candidates, explore_share=self._explore_share, alpha=alpha)
+    def _draw(self, candidates: list[Candidate]) -> Draw:
+        return draw_of(candidates, explore_share=self._explore_share, alpha=self._alpha)
 
     def _crosses_penalty(self, entry: NodeId, route: Route, now: float) -> bool:
         senders = (entry, *(hop.node_id for hop in route))

@@ -58,8 +58,18 @@ class Planner(Protocol):
         """A request starts on it (outstanding counts steer the next choice)."""
         ...
 
-    def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
-        """Record the outcome. ``ran`` is the route that produced the tokens."""
+    def finish(
+        self,
+        route: PlannedRoute,
+        ran: Route,
+        *,
+        tokens: int,
+        seconds: float,
+        failed: bool,
+        now: float,
+        ttft_s: float = 0.0,
+    ) -> None:
+        """Record the outcome. ``ran`` is the route that produced the tokens, and the first of them took ``ttft_s``."""
         ...
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:

@@ -64,7 +64,17 @@ class FakePlanner:
     def begin(self, route: PlannedRoute, now: float) -> None:
         self.outstanding += 1
 
-    def finish(self, route: PlannedRoute, ran: Route, *, tokens: int, seconds: float, failed: bool, now: float) -> None:
+    def finish(
+        self,
+        route: PlannedRoute,
+        ran: Route,
+        *,
+        tokens: int,
+        seconds: float,
+        failed: bool,
+        now: float,
+        ttft_s: float = 0.0,
+    ) -> None:
         self.outstanding -= 1
         self.finished.append((ran, tokens, failed))
 

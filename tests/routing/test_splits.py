@@ -76,6 +76,20 @@ def test_the_bandit_keeps_a_split_only_if_it_measures_faster():
     assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 6})[1, 2] <= 1
 
 
+def test_a_split_is_judged_by_its_tokens_and_not_by_its_prompts():
+    planner, directory, stages = BanditPlanner(seed=1), room(*replicas(4, 4)), []
+    for now in range(30):
+        planned = planner.choose(directory, DIGEST, 30, work=GUESSED, now=now)
+        stages.append(len(planned.hops))
+        ttft_s, decode_s = (20.0, 8.0) if stages[-1] == 2 else (0.0, 12.0)
+        planner.begin(planned, now)
+        planner.finish(
+            planned, planned.hops, tokens=100, seconds=ttft_s + decode_s, failed=False, now=now, ttft_s=ttft_s
+        )
+    assert stages[:3] == [2] * 3
+    assert stages[20:] == [2] * 10
+
+
 def test_a_quiet_room_spares_its_slow_replica():
     assert served(room(*replicas(4, 12)), GUESSED, {(1,): 9, (2,): 3})[1,] == 20
 
