@@ -514,8 +514,9 @@ class Session:
         self._number += 1
         self._current = Attempt(self._number, route, self._acked, now, swaps, replayed)
         self._attempts[self._number] = self._current
-        self._progress(now)
-        return [*self._watch(route, now), *self._pump(now)]
+        effects = [*self._watch(route, now), *self._pump(now)]
+        self._progress(now)  # last: the time to wait follows from the rows that were sent
+        return effects
 
     def _watch(self, route: Route, now: float) -> list[Effect]:
         effects: list[Effect] = []

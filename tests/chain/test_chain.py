@@ -9,7 +9,7 @@ from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
-from meshd.vocabulary import Hop, LayerRange
+from meshd.vocabulary import Capability, Hop, LayerRange
 from tests.chain.room import DIGEST, LAYERS, Outcome, Room, node_id, open_room, run, three_stages
 from tests.chain.steps import STEP, changed
 
@@ -330,6 +330,22 @@ def test_a_prompt_that_takes_minutes_is_answered() -> None:
                 assert trio.current_time() - began > 600.0
                 assert out.finished is not None
                 assert out.finished.recoveries == ()
+            await room.quiet()
+
+    run(main)
+
+
+def test_a_prompt_that_takes_as_long_as_expected_is_not_hedged(monkeypatch) -> None:
+    # As on a real processor, a token takes far less than a chunk of a prompt.
+    monkeypatch.setattr("tests.chain.room._claim", lambda _engine: Capability(layer_ms_1=5.0, layer_ms_64=250.0))
+
+    async def main() -> None:
+        async with open_room() as room:
+            for number in (1, 2):
+                await room.add(number, LayerRange(0, 12), step_ms=3000.0)
+            out = await room.ask(1, GenerationRequest(BOOK[:300], 1))
+            assert out.tokens == reference(BOOK[:300], 1, LAYERS)
+            assert "failover" not in [event for event, _ in room.notices]
             await room.quiet()
 
     run(main)
