@@ -90,10 +90,18 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
 
 
 def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:
-    """Parts that make up ``layers``, each with the place that has the most of it. Empty if some layer is nowhere."""
-    parts, at = [], layers.start
+    """Parts that make up ``layers``, each with the place that has the most of it. Empty if some layer is nowhere.
+
+    Of equal places, one on a further node wins: the stages of a split have each other's copies, and should stay apart.
+    """
+    parts: list[tuple[LayerRange, StateAt]] = []
+    at = layers.start
+
+    def worth(one: StateAt) -> tuple[int, int, bool]:
+        return one.have, one.layers.end, all(one.node != place.node for _, place in parts)
+
     while at < layers.end:
-        best = max((one for one in found if at in one.layers), key=lambda one: (one.have, one.layers.end), default=None)
+        best = max((one for one in found if at in one.layers), key=worth, default=None)
         if best is None:
             return []
         parts.append((LayerRange(at, min(best.layers.end, layers.end)), best))
