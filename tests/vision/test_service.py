@@ -20,6 +20,8 @@ from tests.chain.room import node_id, run
 from tests.fakes.links import FakeNet
 from tests.fakes.services import FakeLog, FakeRoster
 
+pytestmark = pytest.mark.usefixtures("inline_threads")  # the clock would jump while a thread hashes
+
 ENCODE_S = 100.0
 ROWS = bytes(4 * SPEC.hidden_size)
 
