@@ -338,6 +338,7 @@ class Daemon:
         gc.collect()
         gc.freeze()
         gc.set_threshold(700, 10, 2)
+        system.trim_code()
         # One receiver handles both signals. In a gap between two receivers, the second would kill the process mid-shutdown.
         with _stop_signals() as signalled:
 
