@@ -30,7 +30,6 @@ from meshd.models.manifest import (
     tokenizer_sha256,
 )
 from meshd.models.spec import kv_values, open_folder, read_spec
-from meshd.vocabulary import LayerRange
 
 _CHUNK_BYTES: Final = 1 << 20
 _MOST_THREADS: Final = 4  # more would outrun most disks
@@ -124,16 +123,6 @@ def damaged_tensors(
         _check_shape(tensor, manifest)
     found = hash_tensors(path, tensors, progress)
     return [name for name, sha256 in found.items() if sha256 != manifest.tensors[name].sha256]
-
-
-def verify_shard(path: Path, layers: LayerRange, progress: Progress | None = None) -> tuple[TensorInfo, ...]:
-    """Verify config, tokenizer and the tensors of ``layers`` against the manifest. Returns the tensors' headers."""
-    manifest = verify_small_files(path)
-    folder = open_folder(path)
-    tensors = folder.tensors_of(layers)
-    for name in damaged_tensors(path, manifest, tensors, progress):
-        raise ModelRefused(f"{folder.checkpoint.tensors[name].file}: tensor {name!r} is damaged; pull the model again")
-    return tensors
 
 
 def _check_shape(tensor: TensorInfo, manifest: Manifest) -> None:

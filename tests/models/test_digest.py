@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import ModelRefused
-from meshd.models.digest import make_manifest, verify_shard
+from meshd.models.digest import make_manifest
 from meshd.models.manifest import (
     MANIFEST_FILE,
     Manifest,
@@ -18,6 +18,7 @@ from meshd.models.manifest import (
 )
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, HIDDEN, flip, llama_plans, plan, write_model
+from tests.models.verified import verify_shard
 
 WHOLE = LayerRange(0, 4)
 

@@ -18,7 +18,6 @@ from meshd.errors import ModelNotFound, ModelRefused
 from meshd.inference.llama_engine.slices import slice_of, write_gguf
 from meshd.links.interface import Message
 from meshd.models.backup import BACKUP_FILE
-from meshd.models.digest import verify_shard
 from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import MANIFEST_FILE
@@ -29,6 +28,7 @@ from meshd.sharing.messages import (
 )
 from meshd.vocabulary import LayerRange, NodeId
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
+from tests.models.verified import verify_shard
 from tests.sharing.test_fetch import Neighbour, Room
 
 

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models.digest import verify_shard
 from meshd.models.hub_choice import choose_gguf, gguf_models
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
@@ -21,6 +20,7 @@ from tests.models.checkpoints import llama_plans, write_model
 from tests.models.hub_server import COMMIT, Hub
 from tests.models.test_convert import split
 from tests.models.tiny_gguf import tiny_gguf
+from tests.models.verified import verify_shard
 
 pytest.importorskip("huggingface_hub")
 

@@ -9,12 +9,12 @@ import pytest
 
 from meshd.errors import CallerError, ModelRefused, StoreFull, UsageError
 from meshd.inference.text.worker.tokenizer import open_text
-from meshd.models.digest import verify_shard
 from meshd.models.pull import pull
 from meshd.models.sources import recognise
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, HIDDEN, llama_plans, plan, write_model
+from tests.models.verified import verify_shard
 
 
 @pytest.fixture

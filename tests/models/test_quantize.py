@@ -15,7 +15,6 @@ from meshd.cli import run
 from meshd.errors import LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG
-from meshd.models.digest import verify_shard
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 from meshd.models.pull import pull
@@ -29,6 +28,7 @@ from tests.models.checkpoints import flip, plan, write_model
 from tests.models.hub_server import Hub
 from tests.models.test_hub_gguf import met
 from tests.models.tiny_gguf import CONTROL, TOKENS, whole_logits
+from tests.models.verified import verify_shard
 
 TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}"
 

@@ -8,13 +8,13 @@ import pytest
 
 from meshd.errors import ModelRefused, StateError
 from meshd.models.backup import BACKUP_FILE
-from meshd.models.digest import verify_shard
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
 from meshd.models.shard import IncomingShard, companions_of, read_part
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
+from tests.models.verified import verify_shard
 
 WHOLE = LayerRange(0, 4)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshd.config import default_state_dir
-from meshd.models.digest import verify_shard
 from meshd.models.store import ModelStore, StoredModel
+from tests.models.verified import verify_shard
 
 pytestmark = pytest.mark.model
 

@@ -16,7 +16,6 @@ from meshd.errors import Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused
 from meshd.inference.served import ServedModel
 from meshd.models import repair_log
 from meshd.models.backup import BACKUP_FILE
-from meshd.models.digest import verify_shard
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import as_dtype
 from meshd.models.pull import pull
@@ -28,6 +27,7 @@ from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, O
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.services import FakeLog, FakeRoster
 from tests.models.checkpoints import CONFIG, flip, llama_plans, write_model
+from tests.models.verified import verify_shard
 
 WHOLE = LayerRange(0, 4)
 ME = NodeId("f" * 32)
