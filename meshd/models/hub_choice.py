@@ -13,7 +13,6 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from meshd.errors import ModelNotFound
-from meshd.models.gguf.architectures import ARCHITECTURES
 from meshd.models.gguf.reader import gguf_name, part_count
 from meshd.models.names import USUAL_QUANTISATION, plain_quantisation, quantisation_in
 
@@ -21,6 +20,9 @@ HEAD_BYTES: Final = 16 << 10
 """So much of a file has the keys that say what it is."""
 
 _BESIDE: Final = re.compile(r"mmproj|^(mtp|eagle3|dflash|dspark)[-_.]", re.IGNORECASE)
+_HELPERS: Final = re.compile(
+    r"clip|eagle\d*|dflash|dspark|.*[-_](assistant|mtp)"
+)  # architectures that need another model
 _NEXT_BEST: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
@@ -63,7 +65,7 @@ def choose_gguf(
             else f"it has no GGUF files; take {repository} alone, or look for {repository}-GGUF"
         )
         raise ModelNotFound(f"{repository} has no {wanted[:200]!r}: {there[:600]}")
-    return next((tag for tag in fitting if len(fitting) == 1 or _can_run(head_of(models[tag][0]))), fitting[0])
+    return next((tag for tag in fitting if len(fitting) == 1 or _is_model(head_of(models[tag][0]))), fitting[0])
 
 
 def _fitting(models: Mapping[str, Sequence[str]], wanted: str) -> list[str]:
@@ -90,14 +92,14 @@ def _rank(kind: str) -> tuple[int, int]:
     return (1, _BITS.index(bits[1])) if bits else (2, int(kind == "F32"))
 
 
-def _can_run(head: bytes) -> bool:
-    """False if these first bytes of a GGUF say that it is no model, or one of an unknown architecture, such as a draft."""
+def _is_model(head: bytes) -> bool:
+    """False if these first bytes of a GGUF say that it is no model, or only a helper of one, such as a draft."""
 
     def text(key: bytes) -> str | None:
         found = re.search(re.escape(key) + rb"\x08\0\0\0(.)\0{7}", head, re.DOTALL)  # a short string
         return head[found.end() : found.end() + found[1][0]].decode(errors="replace") if found else None
 
-    return text(b"general.type") in (None, "model") and text(b"general.architecture") in (None, *ARCHITECTURES)
+    return text(b"general.type") in (None, "model") and not _HELPERS.fullmatch(text(b"general.architecture") or "")
 
 
 def _stem(name: str) -> str:

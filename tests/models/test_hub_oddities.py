@@ -80,6 +80,14 @@ def test_a_draft_of_any_name_is_known_by_its_header(hub, store, name):
     assert (model.spec.num_layers, store.get(name)) == (2, model)
 
 
+def test_a_model_of_an_architecture_without_rules_is_preferred_to_its_draft():
+    heads = {
+        f"{name}-Q8_0.gguf": b"general.architecture\x08\0\0\0" + len(kind).to_bytes(8, "little") + kind
+        for name, kind in (("a", b"eagle3"), ("model", b"nemotron_h"))
+    }
+    assert choose_gguf(gguf_models(heads), "", "org/name", heads.__getitem__) == "model-Q8_0"
+
+
 @pytest.mark.parametrize("tag", ["Q4_K_M", "m-q4_k_m-00002-of-00002.gguf"])
 def test_a_model_that_is_there_whole_and_in_parts_comes_once(hub, store, tag):
     whole, sizes = tiny_gguf(hub.folder / "m-q4_k_m.gguf", layers=2), []
