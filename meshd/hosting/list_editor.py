@@ -21,7 +21,7 @@ from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.stock import Stock, describe
 from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import find_model, nearest_model
+from meshd.models.names import find_model, is_outranked, nearest_model
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
 from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
@@ -68,8 +68,10 @@ class ListEditor:
         """What is listed, and what is pulled here or on a node that follows the list, by name."""
         found = {record.model.name: record.model for record in self._room.table.listed()}
         reported = (each for _, report in self._room.reports()[1:] if report for each in report.pulled)
+        in_use = [*found, *self.offered()]
         for each in (*self._follower.pulled(), *reported):
-            found.setdefault(each.name, each)
+            if not is_outranked(each.name, in_use):
+                found.setdefault(each.name, each)
         return found
 
     def offered(self) -> dict[str, str]:
@@ -152,7 +154,8 @@ class ListEditor:
         if is_hash_model(given) and "," in given:
             return _rehearsal(given)
         listed, offered = {record.model.name: record.model for record in self._room.table.listed()}, self.offered()
-        known, stored = self.known(), self._stock.digests or {}
+        known = self.known()
+        stored = [name for name in self._stock.digests or () if not is_outranked(name, [*listed, *offered])]
         name = find_model(given, [*known, *offered, *stored]) or given
         record = self._room.table.get(name)
         pulled_here = any(each.name == name for each in self._stock.whole) and not (record and record.listed)

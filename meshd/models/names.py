@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import parse_qs, unquote
 
 from meshd import user_text
-from meshd.models.catalog import BUILT_IN, CATALOG, hub_names
+from meshd.models.catalog import BUILT_IN, CATALOG, hub_names, is_short_name, listed
 
 HUB_NAMES: Final[Mapping[str, str]] = {BUILT_IN: hub_names(BUILT_IN)[-1]}
 """Hub names of the models that are stored under a short name."""
@@ -80,6 +80,8 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
     names = sorted(set(known))
     if given in names:
         return given
+    if (row := listed(given)) is not None:  # llama3.2 is not llama3.2:1b
+        names = [name for name in names if listed(name) in (None, row)]
     for wanted in _spellings(without_host(given).lower()):
         found = [name for name in names if name.lower() == wanted]
         found = found or [name for name in names if _is_on_hub(name, wanted)]
@@ -89,7 +91,17 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
             found = [name for name in found if name.endswith(f":{USUAL_QUANTISATION}")]
         if found:
             return found[0] if len(found) == 1 else None
-    return None
+    return next((name for name in names if row is not None and listed(name) is row and is_imported(name)), None)
+
+
+def is_imported(name: str) -> bool:
+    """Whether a stored name is a short one. Such a model was made of a file, such as Ollama's, and is not the hub's."""
+    return name.partition("@")[0] != BUILT_IN and is_short_name(name)
+
+
+def is_outranked(name: str, in_use: Collection[str]) -> bool:
+    """Whether a model was imported under a short name which, among the names that a room uses, means another model."""
+    return is_imported(name) and find_model(name, in_use) not in (None, name)
 
 
 def short_name(name: str, known: Collection[str]) -> str | None:

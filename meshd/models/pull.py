@@ -49,7 +49,7 @@ from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_search import about
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, ProjectorRecord, read_manifest, tokenizer_sha256, write_manifest
-from meshd.models.names import without_host
+from meshd.models.names import find_model, is_imported, without_host
 from meshd.models.other_stores import OLLAMA, FoundModel, find_elsewhere
 from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.mixtures import MIXTURES
@@ -99,13 +99,15 @@ def pull(
     variant: Variant | None = None,
     try_out: TryOut | None = None,
     quantize: str | None = None,
+    room: Mapping[str, str] | None = None,
 ) -> StoredModel:
     """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, and repaired.
 
     ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
     instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
     downloaded from the hub. ``reuse``: local files that were imported before, and have not changed, are not copied again.
-    ``quantize``: a checkpoint becomes a GGUF of this mixture.
+    ``quantize``: a checkpoint becomes a GGUF of this mixture. ``room``: the digests of the room's models by name. A short name
+    keeps the meaning that it has there, whatever file another program holds for it.
     """
     tell, warn = progress or (lambda *_: None), warn or (lambda _: None)
     take = partial(
@@ -121,8 +123,17 @@ def pull(
     )
     if quantize is not None:
         return take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint), reuse=reuse)
-    stored, on_disk = store.find(store.name_of(name)), is_on_disk(name)
+    on_disk = is_on_disk(name)
     found = None if on_disk else find_elsewhere(name, quantised=quantised)
+    meant = find_model(name, room) if room and is_short_name(name) and not on_disk and variant is None else None
+    if room and meant and is_imported(meant) and quantised:
+        held = store.find(meant)
+        whole = held and held.spec.digest == room[meant] and _intact(held, layers, endpoint, tell, warn)
+        return held if held and whole else _import_again(meant, room[meant], found, take, record)
+    if meant and found and is_imported(found.name):
+        warn(f"in this room {name} is {meant}, so the file of {found.owner} is not taken")
+        name, found = meant, find_elsewhere(meant, quantised=quantised)
+    stored = store.find(store.name_of(name))
     if stored and not on_disk and (found or is_short_name(name)) and _is_import(stored, name):
         if variant is None and _intact(stored, layers, endpoint, tell, warn):
             return stored
@@ -145,10 +156,30 @@ def pull(
     return take(source, reuse=reuse, looks_for_new="@" in name)
 
 
+def _import_again(
+    name: str, digest: str, found: FoundModel | None, take: Callable[..., StoredModel], record: Record | None
+) -> StoredModel:
+    """Pull a model that another device has made of a file. Only an equal file will do, and the hub has none."""
+    refusal = ModelRefused(
+        f"the room's {name} was made of a file that this device lacks: `meshd run {name}` takes it from the other "
+        f"devices, and `meshd pull {name}@main` gets the hub's model"
+    )
+
+    def record_if_equal(folder: Path) -> None:
+        if read_manifest(folder).spec.digest != digest:
+            raise refusal
+        if record is not None:
+            record(folder)
+
+    if found is None:
+        raise refusal
+    return take(replace(_source_of(found, quantised=True), name=name), record=record_if_equal, reuse=False)
+
+
 def _is_import(stored: StoredModel, given: str) -> bool:
-    """Whether a model was made of a GGUF file and has the very name ``given``, which on the hub may mean another model."""
+    """Whether a model was made of a GGUF file and has the name ``given``, which on the hub may mean another model."""
     typed = without_host(given).removesuffix(":latest").lower()
-    return stored.manifest.source.startswith("gguf:") and stored.name.lower() == typed
+    return stored.manifest.source.startswith("gguf:") and (stored.name.lower() == typed or is_imported(stored.name))
 
 
 def _is_complete(found: FoundModel, endpoint: str | None) -> bool:

@@ -9,6 +9,7 @@ import pytest
 
 from meshd.errors import ModelRefused
 from meshd.models import catalog
+from meshd.models.names import is_outranked
 from meshd.models.other_stores import find_elsewhere, found_models
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
@@ -107,6 +108,39 @@ def test_the_copy_outlives_ollamas_and_never_gets_layers_of_the_hubs_model(home,
     with pytest.raises(ModelRefused, match="start a device that has layers"):
         pull("llama3.2", store, quantised=True, layers=LayerRange(0, 2))
     assert not hub.asked
+
+
+def test_the_rooms_model_of_the_hub_wins_over_ollamas_file(home, hub, store, gguf, *, tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        catalog, "CATALOG", (replace(catalog.listed("gemma3"), repository="org/name", quantisation="Q8_0"),)
+    )
+    shutil.copy(gguf, hub.folder)
+    rooms = pull("gemma3", ModelStore(tmp_path / "other"), quantised=True)
+    give_ollama(home / "ollama", "gemma3", tiny_gguf(tmp_path / "ollamas.gguf", layers=1).read_bytes())
+    model = pull("gemma3", store, quantised=True, room={rooms.name: rooms.spec.digest})
+    assert (model.name, model.spec.digest) == ("org/name:Q8_0", rooms.spec.digest)
+
+
+def test_a_name_that_the_room_has_from_ollama_is_pulled_only_from_an_equal_file(home, hub, store, gguf, tmp_path):
+    room = {"llama3.2": pull(str(gguf), ModelStore(tmp_path / "other"), quantised=True).spec.digest}
+    for other in (None, tiny_gguf(tmp_path / "ollamas.gguf", layers=1)):
+        if other:
+            give_ollama(home / "ollama", "llama3.2", other.read_bytes())
+        with pytest.raises(ModelRefused, match="takes it from the other devices"):
+            pull("llama3.2:3b", store, quantised=True, room=room)
+    assert not store.names()
+    give_ollama(home / "ollama", "llama3.2", gguf.read_bytes())
+    pull("llama3.2:3b", store, quantised=True, room=room)
+    assert store.digests() == room
+    assert not hub.asked
+
+
+def test_a_file_that_was_imported_before_the_device_joined_gives_way_to_the_rooms_model():
+    assert is_outranked("llama3.2", ["bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
+    assert is_outranked("llama3.2:3b", ["llama3.2"])
+    assert not is_outranked("llama3.2", ["llama3.2", "bartowski/Llama-3.2-3B-Instruct-GGUF:Q4_K_M"])
+    assert not is_outranked("llama3.2", ["llama3.2:1b"])
+    assert not is_outranked("smollm2-135m", ["HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M"])
 
 
 @pytest.mark.parametrize(
