@@ -4,7 +4,7 @@
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
 ``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, or GGUF files.
-``SERVER_PARTS`` (stream,turns,thinking,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
+``SERVER_PARTS`` (stream,turns,tools,thinking,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
 """
 
 import itertools
@@ -27,7 +27,7 @@ from benchmarks.gguf import FOLDER, smollm2
 from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
-PARTS = os.environ.get("SERVER_PARTS", "stream,turns,thinking,clients,long,start").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "stream,turns,tools,thinking,clients,long,start").split(",")
 ROUNDS = int(os.environ.get("SERVER_ROUNDS", "3"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 CLIENTS = 8
@@ -39,12 +39,24 @@ THINKING = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content.split('</think>')[-1] }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n\n</think>\n\n{% endif %}"
 )
+# SmolLM2's own template has no form for calls, so each program would invent its own, and they would read different prompts.
+WITH_TOOLS = (
+    "{% if tools %}<|im_start|>system\nYou can use these tools:\n{% for t in tools %}{{ t | tojson }}\n{% endfor %}"
+    "Answer like this:\n"
+    '<tool_call>\n{"name": "read_page", "arguments": {"page": 1}}\n</tool_call><|im_end|>\n{% endif %}'
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content or '' }}{% for c in m.tool_calls or [] %}"
+    '{{ "<tool_call>\\n" }}{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}\n</tool_call>'
+    "{% endfor %}<|im_end|>\n{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+PAGE = {"type": "object", "properties": {"page": {"type": "integer"}}, "required": ["page"]}
+TOOLS = [{"type": "function", "function": {"name": "read_page", "description": "Reads a page.", "parameters": PAGE}}]
 _TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
 
 
 @dataclass(slots=True)
 class Chat(Streamed):
     text: str = ""
+    arguments: str = ""  # of its first call
     usage: dict = field(default_factory=dict)
 
 
@@ -77,22 +89,22 @@ class Bench:
             yield partial(chat, url)
 
     @contextmanager
-    def both(self, *flags):
+    def both(self, *flags, model=None):
         """Each after a first answer."""
-        with self.node() as ours, self.server(*flags) as theirs:
+        with self.node(model) as ours, self.server(*flags) as theirs:
             for ask in (ours, theirs):
                 ask(_story("a cat"), 16)
             yield {"meshd": ours, "server": theirs}
 
     @contextmanager
-    def stages_and_server(self):
+    def stages_and_server(self, *flags, model=None):
         """As `both`, with two stages of one thread, and one thread for the server."""
-        layers = self.model.spec.num_layers
-        with LocalRoom(self.model.name, store=self.model.path.parent, common=["--threads", "1"]) as room:
+        model, layers = model or self.model, self.model.spec.num_layers
+        with LocalRoom(model.name, store=model.path.parent, common=["--threads", "1"]) as room:
             url = room.add("n1", "--layers", f"0..{layers // 2}").url
             room.add("n2", "--layers", f"{layers // 2}..{layers}")
             room.wait(timeout_s=600)
-            with self.server("--threads", "1") as theirs:
+            with self.server("--threads", "1", *flags) as theirs:
                 lanes = {"meshd": partial(chat, url), "server": theirs}
                 for ask in lanes.values():
                     ask(_story("a cat"), 16)
@@ -116,34 +128,49 @@ class Bench:
                 self.compare(f"one stream at {temperature}, tokens/s", lanes, speed, 2 * ROUNDS + 1)
             self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
 
-    def turns(self):
-        """Turns 2 to 10 of a chat and of a tool loop, and the last prompt again with nothing cached. Stages have one thread."""
+    def layouts(self, *flags, model=None):
+        """The name and the lanes of one node, and then of two stages."""
+        for layout, lanes_of in (("one node", self.both), ("two stages", self.stages_and_server)):
+            with lanes_of(*flags, model=model) as lanes:
+                for name, ask in lanes.items():
+                    ask.name = name
+                yield layout, lanes
 
-        def talk(ask, number, what, goes_on):
-            messages, waits, again, history = _story(f"{TOPICS[number]} ({what})"), [], [], 0
+    def later_turns(self, what, lanes, begins, goes_on, **options):
+        """The first token of a conversation's turns from the second on."""
+
+        def talk(ask, number):
+            messages, waits, again, read, history = begins(TOPICS[number]), [], [], [], 0
             for turn in range(TURNS):
-                answer = ask(messages, 48)
+                answer = ask(messages, 48, **options)
                 waits.append(answer.first_ms / 1e3)
                 again.append(max(0, history - _cached(answer)))
+                read.append(answer.usage["prompt_tokens"] - _cached(answer))
                 history = answer.usage["prompt_tokens"] + answer.usage["completion_tokens"]
-                messages += goes_on(answer.text, turn)
-            self.row(what=f"{what}, most tokens computed again", lane=ask.name, tokens=max(again))
+                messages += goes_on(answer, turn)
+            self.row(what=what, lane=ask.name, most_computed_again=max(again), read=statistics.median(read[1:]))
             return statistics.median(waits[1:])
+
+        self.compare(f"{what}, first token, s", lanes, talk)
+
+    def turns(self):
+        """A chat, and a history of which nothing is cached."""
 
         def cold(ask, number):
             messages = [{"role": "user", "content": f"{number} Tell me a story."}]
             for turn in range(4):
-                messages += _asked_on(_notes(turn, 200)[0]["content"], turn)
+                messages += _asked_on(Chat(0, text=_notes(turn, 200)[0]["content"]), turn)
             return _reading(ask(messages, 1))
 
-        for layout, lanes_of in (("one node", self.both), ("two stages", self.stages_and_server)):
-            with lanes_of() as lanes:
-                for name, ask in lanes.items():
-                    ask.name = name
-                for kind, goes_on in (("chat", _asked_on), ("tool loop", _called)):
-                    what = f"{layout}, {kind}"
-                    self.compare(f"{what}, first token, s", lanes, partial(talk, what=what, goes_on=goes_on))
-                self.compare(f"{layout}, a cold history of long answers, tokens/s", lanes, cold)
+        for layout, lanes in self.layouts():
+            self.later_turns(f"{layout}, chat", lanes, _story, _asked_on)
+            self.compare(f"{layout}, a cold history of long answers, tokens/s", lanes, cold)
+
+    def tools(self):
+        """A loop of calls without pauses. A program's first token is the first chunk of a call that it sends."""
+        model = with_template(self.file, "tools", WITH_TOOLS)
+        for layout, lanes in self.layouts("--chat-template", WITH_TOOLS, model=model):
+            self.later_turns(f"{layout}, tool loop", lanes, _book, _called, tools=TOOLS, tool_choice="required")
 
     def thinking(self):
         """A chat whose history is rendered otherwise than it was generated, against reading only each turn's new tokens."""
@@ -151,7 +178,7 @@ class Bench:
             messages, computed, waits = _story("a glacier"), 0, []
             for turn in range(TURNS):
                 answer = ask(messages, 96)
-                messages += _asked_on(answer.text, turn)
+                messages += _asked_on(answer, turn)
                 waits.append(answer.first_ms / 1e3)
                 computed = max(computed, answer.usage["prompt_tokens"] - _cached(answer) if turn else 0)
                 time.sleep(PAUSE_S)
@@ -208,16 +235,22 @@ def _reading(answer):
     return 1e3 * (answer.usage["prompt_tokens"] - _cached(answer)) / answer.first_ms
 
 
-def _asked_on(text, turn):
-    return [{"role": "assistant", "content": text}, {"role": "user", "content": QUESTIONS[turn % len(QUESTIONS)]}]
+def _asked_on(answer, turn):
+    question = QUESTIONS[turn % len(QUESTIONS)]
+    return [{"role": "assistant", "content": answer.text}, {"role": "user", "content": question}]
 
 
-def _called(text, turn):
-    """The answer as a call in text, and its result. SmolLM2's template has no form for calls."""
+def _called(answer, turn):
+    assert answer.arguments, f"no call but {answer.text!r}"
+    call = {"id": f"c{turn}", "type": "function", "function": {"name": "read_page", "arguments": answer.arguments}}
     return [
-        {"role": "assistant", "content": text},
-        {"role": "tool", "tool_call_id": "c", "content": f'{{"page": {turn}}}'},
+        {"role": "assistant", "content": answer.text, "tool_calls": [call]},
+        {"role": "tool", "tool_call_id": call["id"], "content": f"The text goes on at page {turn + 2}."},
     ]
+
+
+def _book(topic):
+    return [{"role": "user", "content": f"Read the book about {topic} with read_page, one page at a time."}]
 
 
 def _story(topic):
@@ -231,18 +264,21 @@ def _notes(number, tokens, topic="a cat"):
     return [{"role": "user", "content": f"{number}\n{notes}\nIgnore the notes. Write a long story about {topic}."}]
 
 
-def chat(url, messages, tokens, temperature=0.0):
-    """One streamed answer. A chunk with text counts as a token."""
+def chat(url, messages, tokens, temperature=0.0, **options):
+    """One streamed answer. A chunk with text or a part of a call counts as a token."""
     body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
-    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    body |= {"stream": True, "stream_options": {"include_usage": True}, **options}
     with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
         answer = Chat(time.perf_counter())
         with client.stream("POST", f"{url}/v1/chat/completions", json=body) as response:
             for line in response.raise_for_status().iter_lines():
                 event = json.loads(line[6:]) if line.startswith("data: {") else {}
                 answer.usage = event.get("usage") or answer.usage
-                if text := next((choice["delta"].get("content") for choice in event.get("choices", ())), None):
-                    answer.text += text
-                    answer.times.append(time.perf_counter())
+                for delta in (choice["delta"] for choice in event.get("choices", ())):
+                    calls = [call["function"] for call in delta.get("tool_calls") or () if not call["index"]]
+                    answer.text += delta.get("content") or ""
+                    answer.arguments += "".join(call.get("arguments", "") for call in calls)
+                    if calls or delta.get("content"):
+                        answer.times.append(time.perf_counter())
     answer.times = answer.times or [time.perf_counter()]
     return answer
