@@ -190,3 +190,17 @@ def test_the_supervisor_kills_a_daemon_that_does_not_stop(tmp_path, monkeypatch)
     code = "import os, time; print(os.getpid(), flush=True); time.sleep(60); print('survived')"
     keepalive.supervise([sys.executable, "-c", code], log, log.exists)
     until(lambda: not system.is_running(int(log.read_text().split()[0])), "it is gone")
+
+
+def test_a_supervisor_that_cannot_lock_its_folder_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr(keepalive.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(keepalive.system, "prepare_daemon", lambda: None)
+    folder = keepalive.folder_of(tmp_path)
+    with keepalive.StateFolder(folder):
+        keepalive.main(str(tmp_path))  # another supervisor is no trouble
+    (lock,) = folder.iterdir()
+    lock.unlink()
+    lock.mkdir()
+    with pytest.raises(SystemExit, match="cannot be kept running"):
+        keepalive.main(str(tmp_path))
+    assert "cannot be kept running" in (folder / "log").read_text()

@@ -55,15 +55,24 @@ def holder(folder: Path) -> int | None:
 
 
 def main(state: str, *program: str) -> None:
-    """Keep the node of ``state`` running until a stop signal. Beside another supervisor there is nothing to do."""
+    """Keep the node of ``state`` running until a stop signal. Beside another supervisor there is nothing to do.
+
+    Any other trouble with the supervisor's folder is written to the log and to stderr, and the exit status is 1.
+    """
     received: list[int] = []
     for number in system.STOP_SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(number))
     system.prepare_daemon()
-    folder_of(Path(state)).mkdir(exist_ok=True)  # with the access rights of the state folder
+    folder = folder_of(Path(state))
     command = [*(program or (sys.executable, "-P", "-m", "meshd")), "start", "--state-dir", state]
-    with contextlib.suppress(StateError), StateFolder(folder_of(Path(state))) as folder:
-        supervise(command, folder.path / "log", lambda: bool(received))
+    try:
+        folder.mkdir(exist_ok=True)  # with the access rights of the state folder
+        with StateFolder(folder):
+            supervise(command, folder / "log", lambda: bool(received))
+    except (OSError, StateError) as error:
+        if holder(folder) is None:
+            _report(folder / "log", text := f"meshd cannot be kept running: {error}")
+            sys.exit(text)
 
 
 def supervise(command: Sequence[str], log: Path, stopping: Callable[[], bool]) -> None:
