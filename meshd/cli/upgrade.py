@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 from urllib.parse import quote
 
 import typer
@@ -22,6 +22,7 @@ from meshd.cli import own_node
 from meshd.cli.common import StateDir, Timeout, everybody, state_dir
 from meshd.cli.lifecycle import UNNUMBERED, restart_own
 from meshd.cli.loading import Document, models_of, room_models
+from meshd.cli.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
 from meshd.identity.state_folder import StateFolder
@@ -37,8 +38,6 @@ from meshd.vocabulary import NodeId
 SPARE_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
 _AWAY_S: Final = 30.0  # a node that is silent for so long while it installs is given up
-
-_T = TypeVar("_T")
 
 
 def upgrade(
@@ -198,7 +197,7 @@ class Rollout:
         def served() -> NodeBuild | None:
             return runs if (runs := self.look(node)) and wanted(runs) and self._serves(node) else None
 
-        return _until(served, HAND_OVER_S + self._timeout_s)
+        return wait_for(served, HAND_OVER_S + self._timeout_s)
 
     def _serves(self, before: Document) -> bool:
         """Whether a node is in the room again, with proven layers if it had any."""
@@ -233,7 +232,7 @@ class Rollout:
 
     def nodes(self) -> list[Document]:
         """The nodes of the room, this one first, with a verdict on each of their models."""
-        if (found := _until(self._nodes, HAND_OVER_S)) is None:
+        if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
             raise LocalError("this device's node does not answer; `meshd logs` shows what it does")
         return found
 
@@ -284,13 +283,6 @@ def _why_left_alone(node: Document, runs: NodeBuild | None, build: BuildWheel, *
     if _is_older(build.version, runs.version) and not downgrade:
         return f"it runs the later version {runs.version}; --downgrade replaces that"
     return runs.refusal
-
-
-def _until(condition: Callable[[], _T | None], timeout_s: float) -> _T | None:
-    give_up = time.monotonic() + timeout_s
-    while (value := condition()) is None and time.monotonic() < give_up:
-        time.sleep(_POLL_S)
-    return value
 
 
 def _note(text: str) -> None:
