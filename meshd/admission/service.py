@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -31,6 +30,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore
 from meshd.sharing.fetch import Fetcher
+from meshd.system.python import module_command
 from meshd.vocabulary import ModelSpec, NodeId, Route
 
 # --- where the qspec comes from ---------------------------------------------------------------------------------------
@@ -99,7 +99,7 @@ class Expectations:
         """Record queued qspecs, until cancelled."""
         async for folder in self._to_record:
             self._log(f"nobody has a qspec of {folder.name}: recording it")
-            command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
+            command = module_command("meshd.inference.worker.record_qspec", folder)
             try:
                 done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
             except OSError as error:  # out of memory or descriptors; the next lookup retries

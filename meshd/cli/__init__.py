@@ -15,6 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from meshd.cli.failure import of_key, of_ours, of_system, tell, with_its_flag
+from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
 
 _TRACEBACK = "MESHD_TRACEBACK"
@@ -94,7 +95,7 @@ def _follow_the_node(argv: list[str]) -> None:
         from meshd.install import overlay
 
         if (place := overlay.for_commands(state)) is not None:
-            system.execute([str(overlay.python_of(place)), "-P", "-m", "meshd", *argv])
+            system.execute(module_command("meshd", *argv, python=overlay.python_of(place)))
 
 
 def _start(flags: list[str]) -> int:
@@ -111,7 +112,7 @@ def _start(flags: list[str]) -> int:
         tell(f"warning: {error}")
     else:
         if place is not None:
-            system.execute([str(overlay.python_of(place)), "-P", "-m", "meshd", "start", *flags])
+            system.execute(module_command("meshd", "start", *flags, python=overlay.python_of(place)))
     from meshd.daemon import start
 
     return start(flags, settings)

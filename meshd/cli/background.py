@@ -23,6 +23,7 @@ from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
 from meshd.identity.state_folder import ADDRESS_FILE, LOG_BYTES, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.models.store import ModelStore
+from meshd.system.python import module_command
 from meshd.vocabulary import Endpoint
 
 START_S: Final = 60.0  # a Raspberry Pi compiles the daemon's modules at its first start
@@ -165,7 +166,7 @@ def _spawn(state: Path, flags: Sequence[str]) -> subprocess.Popen[bytes]:
         if path.exists() and path.stat().st_size > LOG_BYTES:
             path.replace(path.with_suffix(".log.1"))
         log = path.open("ab")
-    command = [sys.executable, "-P", "-m", "meshd", "start", "--log-time", "--state-dir", str(state.absolute()), *flags]
+    command = module_command("meshd", "start", "--log-time", "--state-dir", state.absolute(), *flags)
     with log:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **system.DETACHED)  # noqa: S603  no shell, our own module
 

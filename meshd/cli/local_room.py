@@ -14,7 +14,6 @@ import random
 import shutil
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -28,6 +27,7 @@ from meshd import system
 from meshd.client import Client
 from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.errors import LocalError, MeshdError
+from meshd.system.python import module_command
 
 # Below the ephemeral ports: any connection may take one of those before the node binds it, or while the node is down.
 _PORTS: Final = range(12_000, 32_000)
@@ -117,7 +117,7 @@ class LocalRoom:
             return
         command = [
             *node.within,
-            *(sys.executable, "-m", "meshd", "start", "--name", name, "--state-dir", str(node.home)),
+            *module_command("meshd", "start", "--name", name, "--state-dir", node.home),
             *("--http", node.http, "--mesh", node.mesh, "--no-mdns", "--event-log", "json"),
             *(["--model", self.model] if self.model else []),
             *self.common,

@@ -6,7 +6,6 @@ import json
 import logging
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -34,6 +33,7 @@ from meshd.models.names import ascii_name, without_host
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore, StoredModel
 from meshd.models.typed_names import label, note_typed
+from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange, ModelSpec, stored_name
 
 if TYPE_CHECKING:
@@ -327,7 +327,7 @@ def record(
     Raises LocalError with the child's last line of stderr.
     """
     size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
-    command = [sys.executable, "-m", "meshd.inference.worker.record_qspec", str(folder)]
+    command = module_command("meshd.inference.worker.record_qspec", folder)
     if out is not None:
         command += ["--out", str(out)]
     elif draft is not None:  # on the store's disk, so that it can be renamed into place

@@ -12,7 +12,6 @@ the tensor, StoreFull, StateError.
 from __future__ import annotations
 
 import contextlib
-import sys
 import time
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
@@ -30,6 +29,7 @@ from meshd.models.files import disk_errors, forget_cached
 from meshd.models.manifest import read_manifest
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.sharing.fetch import Fetcher
+from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, stored_name
 
 LOOK_S: Final = 1.0
@@ -259,7 +259,7 @@ class IntegrityService:
         await self._fetcher.repair(self._digest, folder, names)
 
     async def _from_source(self, folder: Path, names: Collection[str]) -> None:
-        command = [sys.executable, "-m", "meshd.models.repair", str(folder), *(["--offline"] if self._offline else [])]
+        command = module_command("meshd.models.repair", folder, *(["--offline"] if self._offline else []))
         try:
             with trio.fail_after(_SOURCE_S):
                 done = await trio.run_process(

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -22,6 +21,7 @@ from meshd.inference.engines import engine_of
 from meshd.models.catalog import name_to_pull
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
@@ -70,7 +70,7 @@ async def fetch(name: str, config: Config, log: Callable[[str], None], layers: L
     last line.
     """
     asked = name if "@" in name or config.dtype not in SAFETENSORS else f"{name}@{config.dtype}"
-    command = [sys.executable, "-m", "meshd", "pull", name_to_pull(asked), "--json"]
+    command = module_command("meshd", "pull", name_to_pull(asked), "--json")
     command += ["--state-dir", str(config.state), "--models-dir", str(config.store)]
     if layers is not None:
         command += ["--layers", str(layers)]

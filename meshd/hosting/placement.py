@@ -9,7 +9,6 @@ import json
 import logging
 import platform
 import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -23,6 +22,7 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import UsageError
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.store import LocalModel
+from meshd.system.python import module_command
 from meshd.vocabulary import MB, ModelSpec
 
 _DRIVER_S: Final = 60.0
@@ -112,7 +112,7 @@ async def listed_by(module: str) -> list[device.Gpu]:
     """The GPUs that ``module`` prints. A driver that fails or hangs counts as no GPU."""
     try:
         with trio.fail_after(_DRIVER_S):
-            command = [sys.executable, "-P", "-m", module]
+            command = module_command(module)
             done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
         gpus = [device.Gpu(**fields) for fields in json.loads(done.stdout.rpartition(b"\n")[2])]
     except (OSError, ValueError, subprocess.CalledProcessError, trio.TooSlowError) as error:

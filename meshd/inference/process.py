@@ -13,13 +13,13 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
 from meshd import system
+from meshd.system.python import module_command
 
 KILL_AFTER_S = 3.0
 _KEPT_LINES = 20
@@ -55,8 +55,7 @@ class Child:
                 reading, writing = os.pipe()
                 with os.fdopen(reading, "rb") as stdin, os.fdopen(writing, "wb") as to_child:
                     process = await trio.lowlevel.open_process(
-                        # -P: the folder a daemon happens to be started in is no place to import from.
-                        [sys.executable, "-P", "-m", module, str(theirs.fileno()), *arguments],
+                        module_command(module, str(theirs.fileno()), *arguments),
                         stdin=stdin,
                         stderr=subprocess.PIPE,
                         **system.worker_options(theirs, variables),

@@ -18,6 +18,7 @@ from meshd.inference.engines import ENGINES
 from meshd.install import bootstrap, overlay, shell
 from meshd.install.bootstrap import PIP_S, InstallFailed
 from meshd.install.wheel import build_hash
+from meshd.system.python import module_command
 from meshd.upgrade.messages import BuildWheel
 
 _MAX_UNPACKED: Final = 128 << 20
@@ -71,4 +72,4 @@ def _add_packages(python: Path, changed: Iterable[str], config: Config) -> None:
     for kind in ENGINES.values():
         if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
             words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
-            shell.must([python, "-P", "-m", "meshd", *words], f"its engine {kind.choice}", timeout_s=PIP_S)
+            shell.must(module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_S)

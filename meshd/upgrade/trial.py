@@ -20,6 +20,7 @@ from meshd import system
 from meshd.identity.state_folder import ADDRESS_FILE
 from meshd.install import bootstrap, overlay, shell
 from meshd.install.services.keepalive import STOP_S
+from meshd.system.python import module_command
 
 VARIABLE: Final = "_MESHD_TRIAL"  # the path of the file for the verdict
 KEPT, REFUSED = "kept", "refused"
@@ -49,7 +50,7 @@ def run(
     """
     verdict, signals = trial.place / "verdict", list[int]()
     variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
-    command = [str(overlay.python_of(trial.place)), "-P", "-m", "meshd", "start", *argv]
+    command = module_command("meshd", "start", *argv, python=overlay.python_of(trial.place))
     handlers = {number: signal.signal(number, lambda each, _: signals.append(each)) for number in system.STOP_SIGNALS}
     before, began = shell.read(state / ADDRESS_FILE), time.monotonic()
 

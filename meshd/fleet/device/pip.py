@@ -52,7 +52,7 @@ def receive(archive: bytes) -> None:
 def _command(python: Path | None, place: Path) -> list[str | Path]:
     """Use this Python's pip, else the wheel that `venv` would spend seconds on installing, else the one that was sent."""
     if importlib.util.find_spec("pip") is not None:
-        return [sys.executable, "-m", "pip", *(["--python", str(python)] if python else [])]
+        return [sys.executable, "-P", "-m", "pip", *(["--python", str(python)] if python else [])]
     archive = bundled() or places.home() / _SENT
     if not archive.exists():
         raise InstallFailed(f"{sys.executable} has no pip; install it (Debian: python3-venv)")

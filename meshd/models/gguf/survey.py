@@ -10,7 +10,6 @@ import importlib.util
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +19,7 @@ from meshd.errors import ModelRefused
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
+from meshd.system.python import module_command
 
 _LIMIT_S: Final = 900.0  # a large model takes seconds, on a small board a minute
 
@@ -28,7 +28,7 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     """The survey of ``model``, whose config is in ``folder``. None if it needs none."""
     if not needs_survey(model):
         return None
-    command = [sys.executable, "-P", "-m", "meshd.inference.llama_engine.survey", str(folder)]
+    command = module_command("meshd.inference.llama_engine.survey", folder)
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")
