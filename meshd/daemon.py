@@ -20,6 +20,7 @@ import trio
 from meshd import system
 from meshd.api import forward
 from meshd.api.app import App
+from meshd.api.message import Response
 from meshd.api.server import HttpServer
 from meshd.config import Config, load
 from meshd.copies.disk import FOLDER as CACHE_FOLDER
@@ -45,7 +46,6 @@ from meshd.install import overlay
 from meshd.install.wheel import own_build
 from meshd.invites.service import InviteService
 from meshd.links.interface import Message, Stream
-from meshd.metrics.collector import RoomCollector
 from meshd.metrics.instruments import Instruments
 from meshd.models.store import ModelStore
 from meshd.node.invites import InviteApi
@@ -62,6 +62,7 @@ from meshd.routing.bandit import BanditPlanner
 from meshd.routing.memory import remember_routes
 from meshd.routing.service import RouteShareService
 from meshd.sharing.fetch import Fetcher
+from meshd.system.python import module_command
 from meshd.upgrade import trial
 from meshd.upgrade.service import UpgradeService
 from meshd.upgrade.trial import BuildTrial
@@ -107,7 +108,7 @@ def start(argv: Sequence[str], config: Config) -> int:
             except trial.TrialStopped:
                 break
         if not failure:
-            system.execute([str(overlay.installed_python()), "-P", "-m", "meshd", "start", *argv])
+            system.execute(module_command("meshd", "start", *argv, python=overlay.installed_python()))
         following = NextRun(ended.config, ended.former, failure)
     return 0
 
@@ -207,7 +208,8 @@ class Daemon:
         self.network = Network(roster, log, config=config, identity=identity, ring=ring, sockets=sockets, former=former)
         common = roster, log, self.network.links
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
-        instruments, memory = Instruments(), NodeMemory(config)
+        instruments = self._instruments = Instruments()
+        memory = NodeMemory(config)
         self.disk_cache = DiskCache(
             config.state / CACHE_FOLDER,
             config.cache_disk_mb * MB,
@@ -220,7 +222,7 @@ class Daemon:
                 *common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory, disk=self.disk_cache
             )
             host.chain.requests.subscribe(instruments.request)
-            host.chain.requests.subscribe(lambda *_: instruments.model_requests.labels(host.name).inc())
+            host.chain.requests.subscribe(lambda *_: instruments.model_requests.add(host.name))
             host.embeddings.ended.subscribe(lambda done: instruments.embedding(host.name, done))
             host.chain.steps.subscribe(instruments.step)
             host.chain.context.planned = lambda: self.residency.planned_context(host)
@@ -237,7 +239,7 @@ class Daemon:
             hosts=self.hosts,
             residency=self.residency,
             planner=self.planner,
-            registry=instruments.registry,
+            metrics=self._metrics,
             engines=self.engines,
             disk=self.disk_cache,
         )
@@ -279,7 +281,6 @@ class Daemon:
 
         self.network.rekeyed.subscribe(self._use_keys)
         log.subscribe(instruments.event)
-        instruments.registry.register(RoomCollector(self.node, self.app, self.network.gossip))
 
         # Inbound streams are dispatched on the kind of their first message, up to the first dot. Other kinds are a model's.
         self.stream_kinds: Mapping[str, StreamHandler] = {
@@ -297,6 +298,11 @@ class Daemon:
     def anew(self) -> bool:
         """Whether this run ends so that another build or installation can take over."""
         return self.invite_api.anew or self.upgrades.leave.is_set()
+
+    def _metrics(self) -> Response:
+        from meshd.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped
+
+        return scrape(self._instruments, RoomCollector(self.node, self.app, self.network.gossip))
 
     def _trouble(self) -> str:
         return next((facts.reason for facts in map(self.node.facts_of, self.hosts) if facts.state == "failed"), "")
@@ -338,7 +344,6 @@ class Daemon:
         gc.collect()
         gc.freeze()
         gc.set_threshold(700, 10, 2)
-        system.trim_code()
         # One receiver handles both signals. In a gap between two receivers, the second would kill the process mid-shutdown.
         with _stop_signals() as signalled:
 

@@ -61,6 +61,13 @@ DAEMON_MUST_NOT_LOAD = [
     "tokenizers",
     "llguidance",
     "PIL",
+    "prometheus_client",
+    "http.client",
+    "urllib.request",
+    "html",
+    "tarfile",
+    "importlib.metadata",
+    "difflib",
 ]
 
 # package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
@@ -238,6 +245,18 @@ def test_no_public_class_name_is_defined_twice() -> None:
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 places.setdefault(node.name, []).append(name)
     assert {name: found for name, found in places.items() if len(found) > 1} == {}
+
+
+def test_no_child_python_imports_from_the_current_folder() -> None:
+    """`module_command` sees to that. The installer and what runs apart from the installation pass -P or -I themselves."""
+    wrong = []
+    for name, path in modules():
+        for node in nodes(path):
+            if isinstance(node, ast.List | ast.Tuple):
+                words = [each.value if isinstance(each, ast.Constant) else "" for each in node.elts]
+                if "-m" in words[1:] and "sys.executable" in ast.unparse(node) and not {"-P", "-I"} & {*words}:
+                    wrong.append(f"{name}:{node.lineno}")
+    assert wrong == []
 
 
 def test_the_daemon_stays_small() -> None:

@@ -12,13 +12,10 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
-from email.utils import formatdate
 from functools import partial
 from itertools import dropwhile
 
 import trio
-from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
 from meshd.api import chain_api, sse, tensors, tokens, views
 from meshd.api.assets import assets
@@ -505,7 +502,9 @@ class App:
 
     async def _healthz(self, _request: Request, _writer: Writer) -> Response:
         # The date lets `meshd doctor` find clocks that are wrong.
-        return json_response({"status": "ok"}, headers=(("Date", formatdate(usegmt=True)),))
+        return json_response(
+            {"status": "ok"}, headers=(("Date", time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())),)
+        )
 
     async def _readyz(self, request: Request, _writer: Writer) -> Response:
         try:
@@ -577,7 +576,7 @@ class App:
         return views.view_of(self._node.models(), digest)
 
     async def _metrics(self, _request: Request, _writer: Writer) -> Response:
-        return Response(200, generate_latest(self._node.registry), (("Content-Type", CONTENT_TYPE_LATEST),))
+        return self._node.metrics()
 
     async def _events(self, request: Request, writer: Writer) -> None:
         with self._streams.share(request.tenant, 1):
@@ -623,6 +622,8 @@ def nearest_path(path: str, known: Iterable[str]) -> str | None:
             found.append((abs(len(parts) - len(words)), len(each), each))
     if found:
         return min(found)[2]
+    from difflib import get_close_matches  # noqa: PLC0415 - only a mistyped path needs it
+
     return next(iter(get_close_matches("/" + "/".join(words), known, 1, cutoff=0.85)), None)
 
 

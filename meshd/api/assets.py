@@ -6,8 +6,7 @@ The Content Security Policy allows only the page's own scripts and connections t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from importlib.resources import files
-from importlib.resources.abc import Traversable
+from pathlib import Path
 from typing import Final
 
 from meshd.api.message import Response
@@ -38,11 +37,11 @@ _POLICY: Final = "; ".join(
 
 def assets() -> dict[str, Response]:
     """Path -> answer, ``/`` being the page."""
-    found = dict(_folder(files("meshd.api").joinpath("dashboard"), PREFIX))
+    found = dict(_folder(Path(__file__).with_name("dashboard"), PREFIX))
     return {"/": found.pop(f"{PREFIX}index.html"), **found}
 
 
-def _folder(folder: Traversable, prefix: str) -> Iterator[tuple[str, Response]]:
+def _folder(folder: Path, prefix: str) -> Iterator[tuple[str, Response]]:
     for file in sorted(folder.iterdir(), key=lambda file: file.name):
         if file.is_dir():
             yield from _folder(file, f"{prefix}{file.name}/")

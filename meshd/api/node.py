@@ -9,8 +9,6 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from prometheus_client import CollectorRegistry
-
 from meshd.api.message import Request, Response, Writer
 from meshd.chain.request import Chain
 from meshd.directory import Directory
@@ -140,7 +138,7 @@ class ApiNode(Protocol):
     """The node as the API sees it; `node.status.ThisNode` implements it."""
 
     events: EventLog
-    registry: CollectorRegistry
+    metrics: Callable[[], Response]  # the answer to a scrape
     pass_on: Forwarder | None
 
     def models(self) -> Sequence[ApiModel]:

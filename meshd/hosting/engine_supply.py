@@ -1,7 +1,8 @@
 """Gets this node the engine that its models need while it runs, and passes llama.cpp's archives on to its neighbours.
 
 A neighbour is asked for a file by a hash that meshd or this device's owner has pinned, and nothing else is kept. So no member can
-make another run its code. The installation itself is `meshd install`, in a process of its own.
+make another run its code. The installation itself is `meshd install`, in a process of its own. The modules of `meshd.install`
+take 2 MB, so they are imported only once an engine is missing.
 """
 
 from __future__ import annotations
@@ -9,9 +10,8 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Iterable
-from typing import Annotated, ClassVar, Final
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
 import trio
 from msgspec import Meta
@@ -21,14 +21,16 @@ from meshd.directory import Roster
 from meshd.errors import BadFrame, MeshdError, NotFound, NotReady
 from meshd.eventlog import EventLog
 from meshd.inference.engines import EngineKind, engine_of, forget_installed
-from meshd.install import engines, llama
 from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
-from meshd.install.downloads import PIECE
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.store import LocalModel
+from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
+
+if TYPE_CHECKING:
+    from meshd.install.downloads import Downloads
 
 LOOK_S: Final = 1.0
 PIECE_S: Final = 10.0
@@ -49,11 +51,19 @@ class ArchiveWanted(Packed, frozen=True):
 
 def forbidden(config: Config) -> str:
     """Return why this device may not add an engine by itself, or ""."""
+    from meshd.install import engines  # noqa: PLC0415 - see the module's text
+
     if config.install_engine is False:
         return "its settings forbid that (install_engine)"
     if config.install_engine is None and config.offline:
         return "it is set to stay offline"
     return engines.why_not_by_itself()
+
+
+def _downloads() -> Downloads:
+    from meshd.install import llama  # noqa: PLC0415 - see the module's text
+
+    return llama.downloads()
 
 
 class EngineSupply:
@@ -85,9 +95,11 @@ class EngineSupply:
         retry_at, pause_s = 0.0, RETRY_S
         while True:
             await trio.sleep(LOOK_S)
-            if self._lacking() and engines.is_being_added():
-                continue
             if self._lacking():
+                from meshd.install import engines  # noqa: PLC0415 - see the module's text
+
+                if engines.is_being_added():
+                    continue
                 forget_installed()  # somebody may have added it
             if (kind := self._lacking()) is None:
                 self.warnings, retry_at, pause_s = (), 0.0, RETRY_S
@@ -134,7 +146,7 @@ class EngineSupply:
             "MESHD_DEVICE": self._config.device,
             OFFER_VARIABLE: "",
         }
-        command, last = [sys.executable, "-P", "-m", "meshd", *words], ""
+        command, last = module_command("meshd", *words), ""
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=env
         )
@@ -156,12 +168,14 @@ class EngineSupply:
 
     async def fetch_archive(self) -> None:
         """Put the best pinned archive that neighbours have where `meshd install` finds it."""
+        from meshd.install import engines  # noqa: PLC0415 - see the module's text
+
         for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
             if all([await self._from_neighbours(file.sha256) for file in archive.files]):
                 return
 
     async def _from_neighbours(self, sha256: str) -> bool:
-        if await trio.to_thread.run_sync(llama.downloads().find, sha256):
+        if await trio.to_thread.run_sync(_downloads().find, sha256):
             return True
         for peer in [peer.node_id for peer in self._roster.directory.peers if peer.state is NodeStatus.ALIVE]:
             name = self._roster.directory.label(peer)
@@ -181,7 +195,7 @@ class EngineSupply:
         with trio.fail_after(PIECE_S):
             stream = await (await self._links.get(peer)).open(ArchiveWanted(sha256).message(), bulk=True)
         try:
-            with llama.downloads().receiving(sha256) as incoming:
+            with _downloads().receiving(sha256) as incoming:
                 while True:
                     with trio.fail_after(PIECE_S):
                         piece = await stream.receive()
@@ -195,7 +209,9 @@ class EngineSupply:
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve an ``engine.*`` stream."""
-        path = trio.Path(llama.downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
+        from meshd.install.downloads import PIECE  # noqa: PLC0415 - see the module's text
+
+        path = trio.Path(_downloads().folder / ArchiveWanted.read_untrusted(message).sha256)
         if not self._sending.available_tokens:
             raise NotReady("this node is sending its archive to others")
         try:

@@ -10,7 +10,6 @@ import argparse
 import contextlib
 import csv
 import hashlib
-import http.client
 import io
 import os
 import platform
@@ -21,8 +20,6 @@ import sys
 import sysconfig
 import textwrap
 import time
-import urllib.request
-import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -38,6 +35,7 @@ HELD: Final = "none"  # a file among the engines: nodes add none by themselves
 # What the installer tells `meshd install`. They are variables, because an older meshd would refuse a flag.
 OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
 RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
+OFFER_PATH: Final = "/llama"  # where an inviting node serves what it offers
 
 _MAX_DOWNLOAD: Final = 1 << 24
 _WINDOWS: Final = os.name == "nt"
@@ -171,6 +169,8 @@ def ensure_pip(python: Path) -> None:
     if not site or not library:
         raise InstallFailed(f"{python} does not run; remove {python.parents[1]} and try again")
     bundled = next(Path(library).glob("ensurepip/_bundled/pip-*.whl"), None)
+    import zipfile  # noqa: PLC0415 - the daemon imports this module, and must stay small
+
     with zipfile.ZipFile(bundled or io.BytesIO(download_pip())) as wheel:
         wheel.extractall(site)
 
@@ -198,6 +198,9 @@ def download_pip() -> bytes:
 
 
 def _download(url: str) -> bytes:
+    import http.client  # noqa: PLC0415 - as in `ensure_pip`
+    import urllib.request  # noqa: PLC0415 - as well
+
     try:
         with urllib.request.urlopen(url, timeout=30) as response:  # noqa: S310 - the user's index; the hash is checked
             return bytes(response.read(_MAX_DOWNLOAD))
@@ -272,13 +275,23 @@ def set_aside(link: Path) -> Path:
 
 def delete_others(link: Path, *kept: str) -> None:
     """Delete environments. One that a process runs from stays, because a node starts its workers from there."""
-    running = b""
-    for words in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            running += words.read_bytes()
+    running = _command_lines()
     for other in environments(link).glob("*"):
-        if other.name not in kept and os.fsencode(f"{other}/") not in running:
+        if running is not None and other.name not in kept and os.path.normcase(f"{other}{os.sep}") not in running:
             shutil.rmtree(other, ignore_errors=True)
+
+
+def _command_lines(proc: Path = Path("/proc")) -> str | None:
+    """Return the command lines of all processes as one text; None if the system does not tell."""
+    if _WINDOWS:
+        script = "[Console]::OutputEncoding = [Text.Encoding]::UTF8; (Get-CimInstance Win32_Process).CommandLine"
+        listed = output_of("powershell", "-NoProfile", "-Command", script)
+        return listed and os.path.normcase(listed)
+    found = b""
+    for words in proc.glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            found += words.read_bytes()
+    return os.fsdecode(found) or output_of("ps", "-Aww", "-o", "args=")
 
 
 def share_packages(source: Path, place: Path) -> None:

@@ -22,8 +22,6 @@ from meshd.install.archives import OPENMP, Platform, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
-PATH: Final = "/llama"
-
 _MAX_COMPILED: Final = 100 << 20  # its wheel is kept in memory; only builds for CUDA and ROCm are larger
 # What a compiler may use of an x86 processor. Its other flags describe faults and virtualisation.
 _INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")

@@ -10,9 +10,7 @@ import functools
 import hashlib
 import io
 import re
-import zipfile
 from collections.abc import Iterable, Iterator, Mapping
-from importlib import metadata
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +34,8 @@ _SUFFIXES: Final = frozenset({".py", ".typed", ".c", ".cmake", ".txt", ".html", 
 
 def own_wheel() -> bytes:
     """Return the content of `WHEEL_NAME`. Raises LocalError."""
+    from importlib import metadata  # noqa: PLC0415 - every daemon hashes its build, but few pack a wheel
+
     try:
         return pack(_INFO, dict(_package_files()) | _metadata_files())
     except metadata.PackageNotFoundError:
@@ -64,6 +64,8 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
 
 
 def _metadata_files() -> dict[str, bytes]:
+    from importlib import metadata  # noqa: PLC0415 - as in `own_wheel`
+
     # A checkout's egg-info may come first on the path, and has no METADATA.
     installed = next((each for each in metadata.distributions(name="meshd") if each.read_text("METADATA")), None)
     if installed is None:
@@ -76,6 +78,8 @@ def _metadata_files() -> dict[str, bytes]:
 
 def installed_wheel(package: str, module: str) -> bytes:
     """Return the wheel of another installed package, without its headers and tools. Raises OSError, PackageNotFoundError."""
+    from importlib import metadata  # noqa: PLC0415 - as in `own_wheel`
+
     found = metadata.distribution(package)
     info = f"{package}-{found.version}.dist-info"
     own = (f"{module}/", f"{info}/METADATA", f"{info}/licenses/")
@@ -85,6 +89,8 @@ def installed_wheel(package: str, module: str) -> bytes:
 
 def pack(info: str, files: Mapping[str, bytes]) -> bytes:
     """Return a wheel of ``files``, whose metadata are in the folder ``info``."""
+    import zipfile  # noqa: PLC0415 - as in `own_wheel`
+
     files = {**files, f"{info}/WHEEL": _TAGS.encode()}
     record = "".join(f"{name},sha256={_digest(data)},{len(data)}\n" for name, data in files.items())
     packed = io.BytesIO()

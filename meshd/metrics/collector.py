@@ -7,17 +7,52 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from itertools import accumulate
 
 import trio
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from meshd.api import views
 from meshd.api.app import App
+from meshd.api.message import Response
 from meshd.api.node import ApiNode
 from meshd.gossip.service import GossipService
+from meshd.metrics.instruments import Instruments
+from meshd.metrics.series import CounterSeries
 from meshd.vocabulary import MB, NodeStatus
+
+
+def scrape(instruments: Instruments, *collectors: Collector) -> Response:
+    """Return the answer to ``GET /metrics``."""
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
+    for collector in (_SeriesCollector(instruments), *collectors):
+        registry.register(collector)
+    return Response(200, generate_latest(registry), (("Content-Type", CONTENT_TYPE_LATEST),))
+
+
+class _SeriesCollector(Collector):
+    def __init__(self, instruments: Instruments) -> None:
+        self._instruments = instruments
+
+    def collect(self) -> Iterable[Metric]:
+        for series in self._instruments.series:
+            if isinstance(series, CounterSeries):
+                counter = CounterMetricFamily(series.name, series.text, labels=series.labels)
+                for labels, value in series.values.items():
+                    counter.add_metric(labels, value)
+                yield counter
+            else:
+                histogram = HistogramMetricFamily(series.name, series.text, labels=series.labels)
+                bounds = [*(str(float(bound)) for bound in series.bounds), "+Inf"]
+                for labels, counts in series.counts.items():
+                    histogram.add_metric(
+                        labels, list(zip(bounds, accumulate(counts), strict=True)), series.sums[labels]
+                    )
+                yield histogram
 
 
 class RoomCollector(Collector):
@@ -25,10 +60,6 @@ class RoomCollector(Collector):
 
     def __init__(self, node: ApiNode, app: App, gossip: GossipService) -> None:
         self._this, self._app, self._udp = node, app, gossip
-
-    def describe(self) -> Iterable[Metric]:
-        """Return nothing. Otherwise the registry would collect at registration, before the components exist."""
-        return ()
 
     def collect(self) -> Iterable[Metric]:
         """Yield all current metrics."""

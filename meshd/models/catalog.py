@@ -5,12 +5,12 @@ It needs only the standard library, because `mass-equip` reads it where nothing 
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from importlib import resources
 from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
@@ -57,7 +57,7 @@ class ListedModel:
 
 CATALOG: Final = tuple(
     ListedModel(**row)
-    for row in tomllib.loads(resources.files("meshd.models").joinpath("catalog.toml").read_text("utf-8"))["model"]
+    for row in tomllib.loads((pkgutil.get_data("meshd.models", "catalog.toml") or b"").decode())["model"]
 )
 
 

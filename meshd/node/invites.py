@@ -5,11 +5,9 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
-import html
 import re
 import secrets
 from collections.abc import Callable
-from importlib.resources import files
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +25,7 @@ from meshd.gossip.addresses import advertised, advertised_http, interfaces, is_l
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.install import offer
-from meshd.install.downloads import PIECE
+from meshd.install.bootstrap import OFFER_PATH
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.invites import exchange
 from meshd.invites.link import SECRET_BYTES, JoinLink, ShortLink, ask_line, ask_link, install_line
@@ -80,7 +77,7 @@ class InviteApi:
             Route("GET", "/join", Right.NONE, self._page),
             Route("POST", "/join", Right.NONE, self._redeem, body_bytes=1024),
             Route("GET", f"/{WHEEL_NAME}", Right.NONE, self._download),
-            Route("GET", offer.PATH, Right.NONE, self._offered),
+            Route("GET", OFFER_PATH, Right.NONE, self._offered),
         ]
 
     def keys(self) -> list[ApiKey]:
@@ -209,6 +206,8 @@ class InviteApi:
         return Response(200, await self._own_wheel(), (("Content-Type", "application/zip"),))
 
     async def _offered(self, request: Request, writer: Writer) -> Response | None:
+        from meshd.install.downloads import PIECE  # noqa: PLC0415 - most daemons never invite
+
         await self._own_wheel()
         file, headers = (
             self._offer.get(request.query.get("sha256", "")),
@@ -226,6 +225,8 @@ class InviteApi:
 
     async def _own_wheel(self) -> bytes:
         """Return meshd's wheel, and prepare the offer that goes with it."""
+        from meshd.install import offer  # noqa: PLC0415 - most daemons never invite
+
         async with self._building:
             self._wheel = self._wheel or await trio.to_thread.run_sync(own_wheel)
             self._offer = self._offer or await trio.to_thread.run_sync(offer.own_offer)
@@ -247,7 +248,9 @@ def qr_rows(text: str) -> list[str]:
 
 def join_page(line: str) -> Response:
     """Return the page behind a link. Its script completes the line, because the node never sees the link's fragment."""
-    page = files("meshd.invites").joinpath("join.html").read_text(encoding="utf-8")
+    import html  # noqa: PLC0415 - as well
+
+    page = Path(exchange.__file__).with_name("join.html").read_text(encoding="utf-8")
     policy = "default-src 'none'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
     for tag, text in re.findall(r"<(script|style)>(.*?)</\1>", page, re.DOTALL):
         policy += f"; {tag}-src 'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any, Final
 
 import trio
-from prometheus_client import CollectorRegistry
 
 from meshd import __version__
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
+from meshd.api.message import Response
 from meshd.api.node import Embeddings, Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.config import Config
@@ -87,13 +87,13 @@ class ThisNode:
         hosts: ModelHosts,
         residency: ResidencyService,
         planner: Planner,
-        registry: CollectorRegistry,
+        metrics: Callable[[], Response],
         engines: EngineSupply,
         disk: DiskCache,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
-        self.events, self.registry = log, registry
+        self.events, self.metrics = log, metrics
         self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory)
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)

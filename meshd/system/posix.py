@@ -42,7 +42,6 @@ __all__ = [
     "socket_read",
     "socket_write",
     "suspend",
-    "trim_code",
     "trim_heap",
     "try_lock",
     "worker_input",
@@ -222,18 +221,6 @@ def lower_priority(nice: int) -> None:
     for thread in threads:
         with contextlib.suppress(OSError):  # it has ended
             os.setpriority(os.PRIO_PROCESS, thread, lowered)
-
-
-def trim_code() -> None:
-    """Unmap the pages of libraries that have run so far, most of which only the start needs. The others return on use."""
-    import ctypes  # noqa: PLC0415  # as in `trim_heap`
-
-    with contextlib.suppress(OSError, AttributeError):  # only Linux lists its mappings
-        for line in Path("/proc/self/maps").read_bytes().splitlines():
-            span, rights, *_, name = line.split()
-            if rights == b"r-xp" and b".so" in name:
-                start, end = (int(part, 16) for part in span.split(b"-"))
-                ctypes.pythonapi.madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), 4)  # MADV_DONTNEED
 
 
 def trim_heap() -> None:

@@ -47,7 +47,6 @@ __all__ = [
     "socket_read",
     "socket_write",
     "suspend",
-    "trim_code",
     "trim_heap",
     "try_lock",
     "worker_input",
@@ -277,10 +276,6 @@ def restart(after_s: int) -> NoReturn:
 def lower_priority(nice: int) -> None:  # noqa: ARG001
     """There is one class between normal and idle."""
     psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
-
-
-def trim_code() -> None:
-    """Windows trims a working set by itself."""
 
 
 def trim_heap() -> None:

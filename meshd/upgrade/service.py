@@ -20,7 +20,7 @@ from meshd.identity.state_folder import write_whole
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import own_build, own_wheel
 from meshd.links.interface import Links, Message, Stream
-from meshd.upgrade import builds, consent, mailbox, trial
+from meshd.upgrade import consent, mailbox, trial
 from meshd.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
 from meshd.vocabulary import NodeId
 
@@ -147,6 +147,8 @@ class UpgradeService:
         self._nursery.start_soon(self._prepare, sent)
 
     async def _prepare(self, sent: BuildWheel) -> None:
+        from meshd.upgrade import builds  # noqa: PLC0415 - upgrades are rare, and the daemon must stay small
+
         if self._prepared is not None:  # by a command that was interrupted
             await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
         try:

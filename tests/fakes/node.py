@@ -8,8 +8,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
-from prometheus_client import CollectorRegistry
-
 from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.directory import Directory
@@ -17,6 +15,8 @@ from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
+from meshd.metrics.collector import scrape
+from meshd.metrics.instruments import Instruments
 from meshd.vocabulary import ModelSpec
 
 
@@ -32,7 +32,7 @@ class FakeNode:
     engine: Callable[[], Engine | None] = lambda: None
     routing: Callable[[str | None], Mapping[str, Any]] = lambda _model: {"config": {}, "models": {}}
     events: EventLog
-    registry: CollectorRegistry = field(default_factory=CollectorRegistry)
+    metrics: Any = lambda: scrape(Instruments())
     drain: Callable[[], Awaitable[None]]
     resume: Callable[[], Awaitable[None]]
     pass_on: Forwarder | None = None

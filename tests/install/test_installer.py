@@ -236,3 +236,17 @@ def test_a_second_paste_names_the_path_even_if_it_is_interrupted(tmp_path, monke
     monkeypatch.setattr(bootstrap.subprocess, "call", interrupted)
     assert bootstrap.main([".", "--join", "LINK"]) == 130
     assert "not on your PATH" in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_an_environment_in_use_stays_where_there_is_no_proc(tmp_path, monkeypatch):
+    link, listed = tmp_path / "env", bootstrap._command_lines
+    used, unused = (bootstrap.environments(link) / name for name in "ab")
+    for folder in used, unused:
+        folder.mkdir(parents=True)
+    monkeypatch.setattr(bootstrap, "_command_lines", lambda: listed(tmp_path / "no-proc"))
+    monkeypatch.setattr(bootstrap, "output_of", lambda *_: None)
+    bootstrap.delete_others(link)
+    assert unused.exists(), "while nothing is known, nothing is deleted"
+    monkeypatch.setattr(bootstrap, "output_of", lambda *_: f"launchd\n{used}/bin/python -m meshd")
+    bootstrap.delete_others(link)
+    assert (used.exists(), unused.exists()) == (True, False)

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshd.api.node import NodeFacts
@@ -23,7 +22,7 @@ from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Ran, Run
 from meshd.inference.hash_engine import HashEngine
-from meshd.metrics.collector import RoomCollector
+from meshd.metrics.collector import RoomCollector, scrape
 from meshd.metrics.instruments import Instruments
 from meshd.models.hash_model import parse_hash_model
 from meshd.signals import Signal
@@ -35,19 +34,19 @@ from tests.fakes.chain import N1, N2
 SESSION = SessionId("a" * 32)
 
 
-def scraped(instruments: Instruments) -> bytes:
+def scraped(instruments: Instruments, *collectors: RoomCollector) -> bytes:
     """What ``/metrics`` answers; in an event loop, as there: engines look at its clock."""
 
-    async def scrape() -> bytes:
-        return generate_latest(instruments.registry)
+    async def body() -> bytes:
+        return scrape(instruments, *collectors).body
 
-    return trio.run(scrape)
+    return trio.run(body)
 
 
-def values(instruments: Instruments) -> dict[str, float]:
+def values(instruments: Instruments, *collectors: RoomCollector) -> dict[str, float]:
     """Every sample as ``name{label="value"}``, read by Prometheus' own parser."""
     found = {}
-    for family in text_string_to_metric_families(scraped(instruments).decode()):
+    for family in text_string_to_metric_families(scraped(instruments, *collectors).decode()):
         assert family.documentation or family.type == "unknown", family.name
         for sample in family.samples:
             labels = ",".join(f'{key}="{value}"' for key, value in sorted(sample.labels.items()))
@@ -161,20 +160,18 @@ def test_events_count_suspicions_and_admissions_even_when_the_log_is_quiet() -> 
     assert out.getvalue() == ""
 
 
-def collected(directory: Directory = TWO) -> Instruments:
-    instruments = Instruments()
+def collected(directory: Directory = TWO) -> tuple[Instruments, RoomCollector]:
     engine = HashEngine(parse_hash_model("hash:30").spec, LayerRange(0, 15), kv_bytes=1000)
     facts = NodeFacts(state="ready", name="n1", version="1", counters={"failovers": 7})
     model = SimpleNamespace(directory=lambda: directory, facts=lambda: facts, spec=lambda: SPEC, engine=lambda: engine)
     node = SimpleNamespace(models=lambda: [model])
     traffic = {"sent_datagrams": 1, "sent_bytes": 2, "received_datagrams": 3, "received_bytes": 4}
     gossip = SimpleNamespace(traffic=traffic, rejected={"key": 5}, send_errors={"EPERM": 6}, beacons=None)
-    instruments.registry.register(RoomCollector(node, SimpleNamespace(in_flight=2), gossip))
-    return instruments
+    return Instruments(), RoomCollector(node, SimpleNamespace(in_flight=2), gossip)
 
 
 def test_the_parts_own_counters_are_read_at_the_scrape() -> None:
-    found = values(collected())
+    found = values(*collected())
     assert found['meshd_members{state="alive"}'] == 2
     assert found["meshd_layer_replicas_min"] == 1
     assert found['meshd_model_layers_held{digest="d1",model="tiny"}'] == 15
@@ -189,13 +186,13 @@ def test_the_parts_own_counters_are_read_at_the_scrape() -> None:
 def test_who_is_gone_is_no_peer_that_something_is_wrong_with(state: NodeStatus, shown: int) -> None:
     """It is remembered for a quarter of an hour."""
     peer = replace(TWO.peers[0], state=state, admitted=None, one_way=True, rtt_ms=250.0)
-    found = values(collected(TWO.replace([*([TWO.me] if TWO.me else []), peer])))
+    found = values(*collected(TWO.replace([*([TWO.me] if TWO.me else []), peer])))
     assert found["meshd_peers_not_admitted"] == found["meshd_peers_one_way"] == shown
     assert ('meshd_peer_round_trip_seconds{peer="n2"}' in found) == bool(shown)
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
 def test_promtool_finds_nothing_to_say() -> None:
-    text = scraped(collected())
+    text = scraped(*collected())
     checked = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
     assert (checked.returncode, checked.stdout, checked.stderr) == (0, b"", b"")
