@@ -170,6 +170,10 @@ def _prompt_hash(request: GenerationRequest, spec: ModelSpec) -> int:
     return hash((spec.digest, request.tenant, request.prompt))
 
 
+def _head_layers(spec: ModelSpec) -> float:
+    return spec.head_bytes / max(1, spec.layer_bytes[-1])
+
+
 class _Driven:
     """One session core with what its shell needs."""
 
@@ -421,7 +425,7 @@ class Entry:
             max_tokens=request.max_tokens - len(request.forced),
             chunk_rows=chunk_rows_of(spec.dtype),
             stride=local.stride,
-            head_layers=spec.head_bytes / max(1, spec.layer_bytes[-1]),
+            head_layers=_head_layers(spec),
             guessing=self._parts.guessing() if request.drafts else Guessing(),
         )
 
@@ -546,7 +550,14 @@ class Entry:
                 self._unfinished.keep(_prompt_hash(request, spec), core.unfinished)
             ttft_s = max(0.0, answer.token_times[0] - began) if answer.token_times else 0.0
             parts.planner.finish(
-                planned, core.route, tokens=tokens, seconds=now - began, failed=failed, now=now, ttft_s=ttft_s
+                planned,
+                core.route,
+                tokens=tokens,
+                seconds=now - began,
+                failed=failed,
+                now=now,
+                ttft_s=ttft_s,
+                paces=core.paces(_head_layers(spec)),
             )
         if isinstance(failure, Busy):
             failure = self._too_little_memory(request, spec) or failure

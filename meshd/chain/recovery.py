@@ -124,6 +124,16 @@ def reroute(
     return Rerouted(tuple(hops), tuple(swaps))
 
 
+def merged(route: Route, nodes: Collection[NodeId]) -> Route:
+    """``route`` with one hop in place of those that follow each other at one of ``nodes``."""
+    hops: list[Hop] = []
+    for hop in route:
+        joins = hops and hops[-1].node_id == hop.node_id and hop.node_id in nodes
+        start = hops.pop().layers.start if joins else hop.layers.start
+        hops.append(Hop(hop.node_id, LayerRange(start, hop.layers.end), hop.generation))
+    return tuple(hops)
+
+
 def _groups(route: Route, bad: Collection[NodeId]) -> Iterable[list[Hop]]:
     """Group adjacent good or bad hops, so one replica can replace several lost hops."""
     group: list[Hop] = []

@@ -19,6 +19,7 @@ Invariants:
 * A pause of this process counts neither as a peer's silence nor as a stall.
 * If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
   request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
+* A node that has taken over the hop beside its own runs both, as that needs no replay. If it lacks the memory, they become one.
 * Guesses (`pipeline.py`) count as sent only once they have come true. A new attempt begins without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
@@ -50,7 +51,7 @@ from meshd.chain.messages import (
     Void,
 )
 from meshd.chain.pipeline import Pipeline, Speculation
-from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained
+from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained, merged
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
 from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
@@ -59,6 +60,7 @@ from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, Stag
 from meshd.inference.engine import Choice
 from meshd.inference.pictures import cut_after, cut_before
 from meshd.links.codec import MAX_POSITION
+from meshd.routing.splits import Pace
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 MAX_LIVE: Final = 3  # attempts under way at once
@@ -194,6 +196,10 @@ class Session:
             replace(hop, cached_tokens=self.cached) if (hop.node_id, hop.layers) in self._warm else hop for hop in hops
         )
 
+    def paces(self, head_layers: float) -> dict[NodeId, Pace]:
+        """`HopTimings.paces` of the route that runs."""
+        return self._timings.paces(self._current.route, head_layers)
+
     def start(self, now: float) -> list[Effect]:
         """Send the first steps."""
         if self._steps.finished:
@@ -322,6 +328,9 @@ class Session:
         taken = self._steps.take(reply)
         confirmed = self._steps.confirmed(reply)
         if confirmed > self._acked:
+            if attempt is not None:
+                prompt_rows = confirmed - self._acked if self._acked < self._steps.prompt_len else 0
+                self._timings.computed(attempt.route, reply.trail, prompt_rows)
             self._acked = confirmed
             self._computed_at = now
             self._computed_on = attempt.route if attempt else self._computed_on
@@ -355,6 +364,8 @@ class Session:
             return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
         if lost.passing:
             self._passing, self._computed_at = True, now
+        elif lost.why is LossReason.FULL and attempt is self._current and merged(self.route, {lost.node}) != self.route:
+            return self._merge(lost, now)
         return self._lose({lost.node}, lost.why, source, now)
 
     def _progressed(self, progress: Progress, source: NodeId, now: float) -> list[Effect]:
@@ -619,6 +630,13 @@ class Session:
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
         return self._fail(StageUnavailable(list(found.missing)))
+
+    def _merge(self, full: Lost, now: float) -> list[Effect]:
+        """Go on with one hop in place of those that follow each other at a node, since each takes the memory of all."""
+        old, swap = self._current, Swap(full.layers, full.node, full.node, "full", exact=True)
+        old.dead, route = True, merged(old.route, {full.node})
+        begun = self._begin(route, old.swaps or (swap,), now, replayed=self._acked)
+        return [Failover((swap,), route, hedge=False), *begun]
 
     def _all_full(
         self, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float

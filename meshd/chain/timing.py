@@ -6,16 +6,20 @@ x the expected time), and doubles the wait for each further hedge of a token. `H
 
 from __future__ import annotations
 
+from collections import defaultdict
+from dataclasses import dataclass
 from typing import Final
 
 from meshd.chain.messages import Trace
 from meshd.chain.request import HopReport
 from meshd.dtypes import CHUNK_ROWS
+from meshd.routing.splits import Pace
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 HEDGE_S: Final = 0.6
 HEDGE_FACTOR: Final = 8.0
 FEW_ROWS: Final = 64
+FEW_PASSES: Final = 8
 ASK_AFTER_S: Final = 0.3
 ASK_EVERY_S: Final = 0.25
 TRIES_LEFT: Final = 4  # a wait takes at most 1/4 of the remaining time
@@ -76,11 +80,44 @@ class HedgeTimer:
 # attribute to a link. So each hop is charged an equal share, plus its own waiting.
 
 
+@dataclass(slots=True)
+class _Work:
+    """What a hop has computed while it had no other answer: rows of the prompt, and passes behind it."""
+
+    rows: int = 0
+    rows_s: float = 0.0
+    passes: int = 0
+    passes_s: float = 0.0
+
+
 class HopTimings:
     """Mean cost per token of each hop, in milliseconds."""
 
     def __init__(self) -> None:
         self._sums: dict[tuple[NodeId, LayerRange], tuple[float, float, int]] = {}
+        self._work: defaultdict[Hop, _Work] = defaultdict(_Work)
+
+    def computed(self, route: Route, trail: tuple[Trace, ...], prompt_rows: int) -> None:
+        """A step came through ``route``: one with so many rows of the prompt, or else a pass behind it."""
+        if len(trail) != len(route) or any(trace.others for trace in trail):
+            return
+        for hop, trace in zip(route, trail, strict=True):
+            work, seconds = self._work[hop], trace.compute_ms / 1000.0
+            if prompt_rows:
+                work.rows, work.rows_s = work.rows + prompt_rows, work.rows_s + seconds
+            else:
+                work.passes, work.passes_s = work.passes + 1, work.passes_s + seconds
+
+    def paces(self, route: Route, head_layers: float) -> dict[NodeId, Pace]:
+        """Of the nodes of ``route``, as far as they computed enough to tell. The head costs as much as ``head_layers``."""
+        paces = {}
+        for hop in route:
+            work, layers = self._work[hop], len(hop.layers)
+            row_s = work.rows_s / work.rows / layers if work.rows >= FEW_ROWS else 0.0
+            pass_s = work.passes_s / work.passes if work.passes >= FEW_PASSES else 0.0
+            if row_s or pass_s:
+                paces[hop.node_id] = Pace(row_s, pass_s / (layers + head_layers * (hop is route[-1])))
+        return paces
 
     def add(self, route: Route, trail: tuple[Trace, ...], elapsed_ms: float, tokens: int) -> None:
         """``tokens`` came through ``route`` in one pass of ``elapsed_ms``."""

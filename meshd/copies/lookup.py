@@ -4,7 +4,8 @@ A hop looks in this order, and each source continues the one before:
 1. its engine's prefix cache;
 2. its running sessions and its copies;
 3. its disk (`disk_cache.py`);
-4. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
+4. what it has of them under other cuts, as when it outlives the other stages of a split;
+5. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
 
 A fetch measures itself: it goes on only while positions arrive faster than this engine computes them. Recurrent state follows
 the positions, and may use up the time that they have saved.
@@ -15,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final
 
 import trio
@@ -48,6 +49,8 @@ _PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow l
 _STALL_S: Final = 5.0  # twice this is less than an entry waits
 _SEND_S: Final = 20.0
 
+_Send = Callable[[bytes], Awaitable[None]]
+
 
 class StateLookup:
     """Both sides of `Locate` and `FetchState`."""
@@ -77,11 +80,13 @@ class StateLookup:
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.prompt_row_s(opening.layers)
-        if not self._reuses(wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
-            return kept
-        alive()
-        with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
-            return await self._fetch(engine, opening, wanted, kept=kept, alive=alive)
+        for find in (self._own_parts, self._peers_parts):
+            if not self._reuses(wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
+                break
+            alive()
+            found = await find(engine, opening.layers, wanted, kept.have)
+            with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
+                kept = await self._fetch(engine, opening, wanted, found, kept=kept, alive=alive)
         return kept
 
     def _reuses(self, wanted: Transcript) -> bool:
@@ -158,20 +163,34 @@ class StateLookup:
                     nursery.start_soon(one, member.node_id)
         return found
 
-    async def _fetch(
-        self, engine: Engine, opening: Opening, wanted: Transcript, *, kept: Kept, alive: Callable[[], None]
-    ) -> Kept:
-        directory, info, layers, now = self._roster.directory, engine.info, opening.layers, trio.current_time()
+    async def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, _have: int) -> list[StateAt]:
+        places = self.places(engine, Locate(engine.info.spec.digest, wanted)).places
+        return [StateAt(self._roster.self_id, part, have) for part, have in places if part != layers]
+
+    async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[StateAt]:
+        directory, info, now = self._roster.directory, engine.info, trio.current_time()
         self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
-        peers = {
-            member.node_id: member
+        peers = [
+            member
             for member in holders(directory, info.spec.digest, layers)
             if compatible(directory, member) and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
-        }
-        row_s = info.prompt_row_s(layers)
-        grace_s = GRACE * row_s * (wanted.end - kept.have)
-        parts = cover(await self.locate(peers.values(), Locate(info.spec.digest, wanted), grace_s), layers)
+        ]
+        grace_s = GRACE * info.prompt_row_s(layers) * (wanted.end - have)
+        return await self.locate(peers, Locate(info.spec.digest, wanted), grace_s)
+
+    async def _fetch(
+        self,
+        engine: Engine,
+        opening: Opening,
+        wanted: Transcript,
+        found: Sequence[StateAt],
+        *,
+        kept: Kept,
+        alive: Callable[[], None],
+    ) -> Kept:
+        layers, me, members = opening.layers, self._roster.self_id, self._roster.directory.members
+        parts, row_s = cover(found, layers), engine.info.prompt_row_s(layers)
         end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
         if (end - kept.have) * row_s < WORTH_S:
             return kept
@@ -180,17 +199,31 @@ class StateLookup:
             await engine.begin_copy(BeginCopy(session, layers, first=kept.have))
             for part, place in parts:
                 ask = FetchState(session, wanted, place.layers, part, kept.have, end)
-                end = await self._pull(engine, place.node, ask, alive)
+                if place.node == me:
+                    end = await self._gather(engine, ask, alive)
+                else:
+                    end = await self._pull(engine, place.node, ask, alive)
                 if end <= kept.have:
                     return kept
-            foreign = next(
-                (place.node for _, place in parts if peers[place.node].advert.offer.arith != info.arith), None
-            )
+            same = {me, *(node for node, member in members.items() if member.advert.offer.arith == engine.info.arith)}
+            foreign = next((place.node for _, place in parts if place.node not in same), None)
             fetched = await self._restore(engine, _restoring(opening, wanted, session, kept.have, end), kept, foreign)
             self._counters["fetched_tokens"] += fetched.have - kept.have
             return fetched
         finally:
             engine.end_copy(session, keep=False)
+
+    async def _gather(self, engine: Engine, ask: FetchState, alive: Callable[[], None]) -> int:
+        """`_pull` from this node itself."""
+        have = ask.start
+
+        async def store(piece: bytes) -> None:
+            nonlocal have
+            have = await engine.store(StorePiece(ask.session, ask.part, have, piece))
+            alive()
+
+        await self._export(engine, ask, store, _PIECE_BYTES[1])
+        return min(have, ask.end)
 
     async def _pull(self, engine: Engine, node: NodeId, ask: FetchState, alive: Callable[[], None]) -> int:
         """Store pieces while they come faster than computing; return how far they reach."""
@@ -226,33 +259,38 @@ class StateLookup:
         return Located(most.most_common(MAX_PLACES))
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
-        """Start a passing session from the state that is here, and send it."""
+        """Send the state that is here."""
         if not self._serving.available_tokens or self._hops.entry_of(ask.session):
             raise Busy("too many fetches run here")
-        opening = ask.transcript.opening(ask.session, ask.layers, 0)
-        async with self._serving:
-            try:
-                kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
-                kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
-                if kept.foreign is None:  # the peer takes it for this node's arithmetic
-                    await self._send_state(engine, ask, min(kept.have, ask.end), stream)
-            finally:
-                engine.drop(ask.session)
 
-    async def _send_state(self, engine: Engine, ask: FetchState, end: int, stream: Stream) -> None:
         async def send(piece: bytes) -> None:
             await trio.sleep_until(self._limit.book(len(piece), trio.current_time()))
             with trio.fail_after(_SEND_S):
                 await stream.send(StatePiece(piece).message())
             self._counters["copy_sent_bytes"] += len(piece)
 
+        async with self._serving:
+            await self._export(engine, ask, send, int(min(_PIECE_BYTES[1], self._limit.bytes_per_s)))
+
+    async def _export(self, engine: Engine, ask: FetchState, send: _Send, most_bytes: int) -> None:
+        """Start a passing session from the state that is here, and ``send`` it in pieces."""
+        opening = ask.transcript.opening(ask.session, ask.layers, 0)
+        try:
+            kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
+            kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
+            if kept.foreign is None:  # it is taken for this node's arithmetic
+                await self._send_state(engine, ask, min(kept.have, ask.end), send, most_bytes)
+        finally:
+            engine.drop(ask.session)
+
+    async def _send_state(self, engine: Engine, ask: FetchState, end: int, send: _Send, most_bytes: int) -> None:
         at, size = ask.start, _PIECE_BYTES[0]
         if engine.info.snapshot_bytes:
             end = await snapshot_position(engine, ask.session, ask.layers, end)
         while at < end:
             made = await engine.export(Export(ask.session, ask.layers, ask.part, at, end, size))
             await send(made.piece)
-            at, size = made.end, int(min(2 * size, _PIECE_BYTES[1], self._limit.bytes_per_s))
+            at, size = made.end, min(2 * size, most_bytes)
         if engine.info.snapshot_bytes and ask.start < end:
             await export_snapshot(
                 engine, ask.session, ask.layers, ask.part, send, position=end, most_bytes=lambda: size

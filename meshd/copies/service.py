@@ -13,6 +13,7 @@ from msgspec import structs
 
 from meshd.chain.hop import HopSession
 from meshd.chain.hops import Kept
+from meshd.chain.recovery import merged
 from meshd.chain.service import ChainService
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.copies.catalog import Holding
@@ -132,7 +133,8 @@ class CopyService:
         }
         parts = cover([place for place in found if place.node in usable], spec.whole)
         have = min((place.have for _, place in parts), default=0)
-        return tuple(Hop(place.node, part, usable[place.node]) for part, place in parts) if have else (), have
+        route = tuple(Hop(place.node, part, usable[place.node]) for part, place in parts)
+        return merged(route, usable) if have else (), have
 
     def _note_prompt(self, hop: HopSession) -> None:
         if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:

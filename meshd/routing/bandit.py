@@ -23,7 +23,7 @@ from meshd.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missin
 from meshd.routing.hearsay import Hearsay, RouteSample, report_of
 from meshd.routing.planner import PlannedRoute
 from meshd.routing.policy import Candidate, Draw, RoundRobin, draw_of
-from meshd.routing.splits import RequestShape, Split, best_split, can_split
+from meshd.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split
 from meshd.routing.stats import ArmStats, Topology
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
@@ -43,6 +43,11 @@ def label(directory: Directory, digest: str, hops: Route) -> str:
 def arm_key(digest: str, hops: Route) -> str:
     """Return a route's statistics key, stable across renames and restarts."""
     return f"{digest}|" + "->".join(hop.node_id + hop.layers.signature() for hop in hops)
+
+
+def _team_key(digest: str, hops: Route) -> str:
+    """The same for all routes over these nodes, since the cuts of a split follow what is measured."""
+    return f"{digest}|" + "+".join(sorted(hop.node_id for hop in hops))
 
 
 # --- penalties --------------------------------------------------------------------------------------------------------
@@ -169,6 +174,7 @@ _DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the bes
 class _Room:
     """Per-model state: the epoch, the last search (valid until holders change), and requests per route since then."""
 
+    paces: Paces
     topology: Topology = field(default_factory=Topology)
     searched: object = None
     found: list[Route] = field(default_factory=list)
@@ -291,6 +297,7 @@ class BanditPlanner:
         failed: bool,
         now: float,
         ttft_s: float = 0.0,
+        paces: Mapping[NodeId, Pace] | None = None,
     ) -> None:
         """Record the outcome. The speed goes to the route that ran; a replaced route counts as failed."""
         self._last_now = now
@@ -309,7 +316,9 @@ class BanditPlanner:
             if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
                 self.hearsay.renew(produced)
             if not self._outstanding:
-                self._decoding.record(produced, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
+                key = _team_key(route.digest, ran or route.hops)
+                self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
+                self._room(route.digest).paces.record(paces or {}, now)
 
     # --- what is shown and kept ---------------------------------------------------------------------------------------
 
@@ -334,7 +343,7 @@ class BanditPlanner:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _room(self, digest: str) -> _Room:
-        return self._rooms.setdefault(digest, _Room())
+        return self._rooms.setdefault(digest, _Room(Paces(self._config["half_life_s"])))
 
     def _holders(self, directory: Directory, digest: str, num_layers: int, now: float) -> list[Holder]:
         penalised = self._penalties.nodes(now)
@@ -394,7 +403,7 @@ class BanditPlanner:
     ) -> tuple[Route, str] | None:
         """The fastest route and its mode, if idle replicas could share the request; else None."""
         room, team = self._room(digest), self._idle_team(directory, digest, holders)
-        split = best_split(team, work)
+        split = best_split(team, work, room.paces.known(now), room.split.hops if room.split else ())
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
         room.split = split or room.split
@@ -403,7 +412,7 @@ class BanditPlanner:
         if len(team) < 2 or not work.guessing.chance:
             return None
         candidates = [
-            replace(each, arm=self._decoding.view(arm_key(digest, each.hops), epoch=room.topology.epoch, now=now))
+            replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=room.topology.epoch, now=now))
             for each in ([self._split_candidate(digest, split, holders, now), *lanes] if split else lanes)
         ]
         if split and candidates[0].arm.mass < _SPLIT_TRIALS:

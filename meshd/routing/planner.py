@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from meshd.directory import Directory
-from meshd.routing.splits import RequestShape
+from meshd.routing.splits import Pace, RequestShape
 from meshd.vocabulary import LayerRange, NodeId, Route
 
 
@@ -68,8 +68,10 @@ class Planner(Protocol):
         failed: bool,
         now: float,
         ttft_s: float = 0.0,
+        paces: Mapping[NodeId, Pace] | None = None,
     ) -> None:
-        """Record the outcome. ``ran`` is the route that produced the tokens, and the first of them took ``ttft_s``."""
+        """Record the outcome. ``ran`` is the route that produced the tokens, and the first of them took ``ttft_s``.
+        ``paces`` are those that its nodes showed."""
         ...
 
     def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:

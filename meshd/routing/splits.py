@@ -2,13 +2,14 @@
 
 That pays where the stages can compute at the same time, which is on the chunks of a long prompt and on guessed tokens
 (`chain/pipeline.py`). Otherwise they only take turns, and the links make the answer slower. So the time of a request is estimated
-for the fastest node alone and for each split, from what the nodes claim. Times are seconds.
+for the fastest node alone and for each split: from what the nodes claim, until they were measured side by side.
+Times are seconds.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
@@ -16,21 +17,23 @@ from typing import Final
 from meshd.directory import Directory, Member
 from meshd.routing.candidates import idle_layer_ms
 from meshd.routing.speedup import HOP_S, MOST_STAGES, token_s
-from meshd.vocabulary import Hop, LayerRange, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 USUAL_ANSWER_TOKENS: Final = 128
 LEAST_GAIN: Final = 1.1  # claims are rough
 LEAST_SAVING_S: Final = 0.25
 _LONG_ANSWER_TOKENS: Final = 1024
-_GRAIN: Final = 1.15  # speeds are rounded to powers of this, so that a route and its statistics outlive small changes
+_LEAST_GAIN_OF_A_CHANGE: Final = 1.03  # caches hold the state of particular cuts
+_NEWEST: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Guessing:
-    """How likely a guess of the entry's draft model is right, and how long it takes."""
+    """How likely a guess of the entry's draft model is right, how long it takes, and which ``nodes`` can compute it."""
 
     chance: float = 0.0
     guess_s: float = 0.0
+    nodes: tuple[NodeId, ...] = ()  # the preferred one first
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,54 @@ class Split:
     for_prompt: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """What one layer takes on a node: for a position of a prompt, and for a token. 0: not known."""
+
+    row_s: float = 0.0
+    token_s: float = 0.0
+
+
+class Paces:
+    """The paces that nodes showed as stages of one answer. A node alone is not recorded, because a pace also depends on the
+    length of the text. A node that is left out is no longer measured, so it is forgotten after ``keep_s``."""
+
+    def __init__(self, keep_s: float) -> None:
+        self._keep_s = keep_s
+        self._seen: dict[NodeId, tuple[Pace, float]] = {}
+
+    def record(self, paces: Mapping[NodeId, Pace], now: float) -> None:
+        known = self.known(now)
+        self._seen = {node: self._seen[node] for node in known}
+        for node, new in paces.items() if len(paces) > 1 else ():
+            old = known.get(node, Pace())
+            self._seen[node] = Pace(_blend(old.row_s, new.row_s), _blend(old.token_s, new.token_s)), now
+
+    def known(self, now: float) -> dict[NodeId, Pace]:
+        return {node: pace for node, (pace, at) in self._seen.items() if now < at + self._keep_s}
+
+
+def _blend(old: float, new: float) -> float:
+    return old + _NEWEST * (new - old) if old and new else new or old
+
+
+@dataclass(frozen=True, slots=True)
+class _Replica:
+    member: Member
+    pace: Pace
+
+    @classmethod
+    def of(cls, member: Member, measured: Pace) -> _Replica:
+        """What was not measured follows from the other figure, in the ratio that the node claims."""
+        claim = member.advert.capability
+        rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
+        each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
+        return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
+
+    def hop(self, layers: LayerRange) -> Hop:
+        return Hop(self.member.node_id, layers, self.member.advert.offer.generation)
+
+
 def can_split(member: Member) -> bool:
     """Whether the member holds the whole model, computes a part of it for the cost of that part, and knows its speed."""
     offer = member.advert.offer
@@ -67,42 +118,63 @@ def can_split(member: Member) -> bool:
     )
 
 
-def best_split(members: Sequence[Member], work: RequestShape) -> Split | None:
-    """The split among ``members`` that promises most, if one is worth it. They all `can_split`.
+def best_split(
+    members: Sequence[Member], work: RequestShape, paces: Mapping[NodeId, Pace] | None = None, last: Route = ()
+) -> Split | None:
+    """The split among ``members`` that promises most, if one is worth it. They all `can_split`. The ``last`` one stays while
+    it is nearly as good.
 
     The stages share the fastest node's arithmetic, so the tokens are those that it would give alone.
     """
-    team = sorted(members, key=lambda member: (_layer_s(member), member.node_id))
-    team = [member for member in team if member.advert.offer.arith == team[0].advert.offer.arith]
+    team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
+    team.sort(key=lambda each: (sum(_alone(each, work)), each.member.node_id))
+    team = [each for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith]
     if len(team) < 2:
         return None
-    alone = _times(team[:1], split_route(team[:1]), work)
-    found = [
-        (_times(team[:count], hops, work), hops)
-        for count in range(2, min(len(team), MOST_STAGES) + 1)
-        if _fits(team[:count], work.prompt_len, work.max_tokens)
-        for head_layers in (work.head_layers, 0.0)  # only a prompt's last row passes the head
-        if (hops := split_route(team[:count], work.stride, head_layers))
-    ]
-    times, hops = min(found, key=lambda each: sum(each[0]), default=(alone, ()))
-    if sum(alone) < max(LEAST_GAIN * sum(times), sum(times) + LEAST_SAVING_S):
+    by_node, alone = {each.member.node_id: each for each in team}, _alone(team[0], work)
+    routes = [hops for count in range(2, min(len(team), MOST_STAGES) + 1) for hops in _even_routes(team[:count], work)]
+    if last and all(hop.node_id in by_node and by_node[hop.node_id].hop(hop.layers) == hop for hop in last):
+        routes.append(last)
+    times = {
+        hops: _times([by_node[hop.node_id] for hop in hops], hops, work)
+        for hops in routes
+        if _fits([by_node[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens)
+    }
+    if not times:
         return None
-    return Split(hops, sum(alone) / sum(times), for_prompt=alone[0] - times[0] > alone[1] - times[1])
+    hops = min(times, key=lambda hops: sum(times[hops]) * (1.0 if hops == last else _LEAST_GAIN_OF_A_CHANGE))
+    prompt_s, answer_s = times[hops]
+    if sum(alone) < max(LEAST_GAIN * (prompt_s + answer_s), prompt_s + answer_s + LEAST_SAVING_S):
+        return None
+    return Split(hops, sum(alone) / (prompt_s + answer_s), for_prompt=alone[0] - prompt_s > alone[1] - answer_s)
 
 
-def split_route(team: Sequence[Member], stride: int = 1, head_layers: float = 0.0) -> Route:
-    """Stages in this order that take equally long; () if some node would get no layer."""
-    num_layers = team[0].advert.offer.num_layers
-    shares = list(accumulate(1 / _layer_s(member) for member in team))
-    last = (num_layers - 1) // stride * stride
-    cuts = (min(last, round((num_layers + head_layers) * share / shares[-1] / stride) * stride) for share in shares)
-    edges = list(pairwise([0, *list(cuts)[:-1], num_layers]))
+def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
+    """The route whose stages take equally long for a token, and the one for a prompt, whose last row alone passes the head."""
+    more_s = _guesses_s(team, work)
+    more_s[-1] += team[-1].pace.token_s * work.head_layers
+    for_tokens = _cut(team, [each.pace.token_s for each in team], more_s, work.stride)
+    for_prompt = _cut(team, [each.pace.row_s for each in team], [0.0] * len(team), work.stride)
+    return [hops for hops in (for_tokens, for_prompt) if hops]
+
+
+def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: int) -> Route:
+    """Stages that take equally long, with ``more_s`` beside their layers; () if some node would get no layer."""
+    num_layers, costs = team[0].member.advert.offer.num_layers, list(zip(layer_s, more_s, strict=True))
+    stage_s = (num_layers + sum(more / each for each, more in costs)) / sum(1 / each for each in layer_s)
+    ends = accumulate((stage_s - more) / each for each, more in costs[:-1])
+    cuts = (min((num_layers - 1) // stride, round(end / stride)) * stride for end in ends)
+    edges = list(pairwise([0, *cuts, num_layers]))
     if any(start >= end for start, end in edges):
         return ()
-    return tuple(
-        Hop(member.node_id, LayerRange(*edge), member.advert.offer.generation)
-        for member, edge in zip(team, edges, strict=True)
-    )
+    return tuple(each.hop(LayerRange(*edge)) for each, edge in zip(team, edges, strict=True))
+
+
+def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
+    """What each stage spends on a guess. None does if a node beside them can."""
+    nodes, drafters = [each.member.node_id for each in team], work.guessing.nodes
+    drafter = drafters[0] if drafters and set(drafters) <= set(nodes) else None
+    return [work.guessing.guess_s * (node == drafter) for node in nodes]
 
 
 def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: int) -> bool:
@@ -112,28 +184,24 @@ def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: in
 
 
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
-    """A part's state takes the memory of the whole, and the last survivor would have to hold all parts."""
+    """A part's state takes the memory of the whole, and the last survivor takes over at once only if it can hold all parts."""
     tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
     return all(member.advert.offer.split_tokens >= len(team) * tokens for member in team)
 
 
-def _times(team: Sequence[Member], hops: Route, work: RequestShape) -> tuple[float, float]:
+def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:
+    return _times([replica], (replica.hop(LayerRange(0, replica.member.advert.offer.num_layers)),), work)
+
+
+def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
     """How long the prompt takes, and how long the answer."""
     stages = list(zip(team, hops, strict=True))
-    links_s = sum(HOP_S + (member.rtt_ms or 0.0) / 2000 for member in team)
+    links_s = sum(HOP_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
     chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))
-    chunk_s = [_row_s(member) * len(hop.layers) * work.prompt_len / chunks for member, hop in stages]
-    step_s = [_layer_s(member) * len(hop.layers) for member, hop in stages]
-    step_s[-1] += _layer_s(team[-1]) * work.head_layers
-    each_s = token_s(step_s, links_s, work.guessing.chance if len(team) > 1 else 0.0, work.guessing.guess_s)
+    chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
+    step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
+    step_s[-1] += team[-1].pace.token_s * work.head_layers
+    busy_s = (step + guess for step, guess in zip(step_s, _guesses_s(team, work), strict=True))
+    chance = work.guessing.chance if len(team) > 1 else 0.0
+    each_s = token_s(step_s, links_s, chance, max(work.guessing.guess_s, *busy_s))
     return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, USUAL_ANSWER_TOKENS)
-
-
-def _layer_s(member: Member) -> float:
-    return float(_GRAIN ** round(math.log(idle_layer_ms(member), _GRAIN))) / 1000
-
-
-def _row_s(member: Member) -> float:
-    """One position of a prompt in one layer."""
-    claim = member.advert.capability
-    return _layer_s(member) * claim.layer_ms_64 / claim.layer_ms_1 / 64

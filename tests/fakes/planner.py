@@ -74,6 +74,7 @@ class FakePlanner:
         failed: bool,
         now: float,
         ttft_s: float = 0.0,
+        paces: object = None,
     ) -> None:
         self.outstanding -= 1
         self.finished.append((ran, tokens, failed))

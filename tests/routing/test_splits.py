@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from meshd.chain.affinity import goes_back
 from meshd.routing.bandit import BanditPlanner
-from meshd.routing.splits import Guessing, RequestShape, best_split, split_route
-from meshd.vocabulary import Health
+from meshd.routing.splits import Guessing, Pace, RequestShape, best_split
+from meshd.vocabulary import Health, Hop, LayerRange
 from tests.routing.rooms import DIGEST, change, member, node, room, rows
 
 PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
@@ -114,8 +114,37 @@ def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
     team = replicas(4, 4, split_tokens=4000)
 
     def stays(route, rows):
-        return goes_back(room(*team), route, split_route(team[1:]), rows=rows, cached=rows - 20, max_tokens=100)
+        return goes_back(
+            room(*team), route, (Hop(node(2), LayerRange(0, 30)),), rows=rows, cached=rows - 20, max_tokens=100
+        )
 
-    assert stays(split_route(team), 1900)
-    assert not stays(split_route(team), 1901)
-    assert stays(split_route(team[:1]), 3000)
+    halves = (Hop(node(1), LayerRange(0, 15)), Hop(node(2), LayerRange(15, 30)))
+    assert stays(halves, 1900)
+    assert not stays(halves, 1901)
+    assert stays((Hop(node(1), LayerRange(0, 30)),), 3000)
+
+
+def test_the_stage_that_also_guesses_gets_fewer_layers():
+    def cut(*drafters):
+        work = replace(PLAIN, guessing=Guessing(0.8, 0.016, tuple(map(node, drafters))))
+        return widths(best_split(replicas(4, 4), work))
+
+    assert (cut(1), cut(2), cut(1, 3)) == ([13, 17], [17, 13], [15, 15])
+
+
+def test_a_cut_outlives_small_changes_of_speed():
+    last = best_split(replicas(4, 4), GUESSED).hops
+    assert best_split(replicas(4.3, 4), GUESSED, last=last).hops == last
+    assert best_split(replicas(6, 4), GUESSED, last=last).hops != last
+
+
+def test_what_was_measured_counts_before_claims_until_it_is_old():
+    def after(slower, wait_s):
+        planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4))
+        planned = planner.choose(directory, DIGEST, 30, work=LONG, now=0)
+        planner.begin(planned, 0)
+        paces = {node(1): Pace(row_s=0.001 * slower), node(2): Pace(row_s=0.001)}
+        planner.finish(planned, planned.hops, tokens=1, seconds=60, failed=False, now=60, paces=paces)
+        return [len(hop.layers) for hop in planner.choose(directory, DIGEST, 30, work=LONG, now=60 + wait_s).hops]
+
+    assert (after(2, 1), after(20, 1), after(20, 601)) == ([20, 10], [30], [15, 15])
