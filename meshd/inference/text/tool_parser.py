@@ -105,7 +105,7 @@ class MessageParser:
         self._content: list[str] = []
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
-        self._drafting = False  # calls are held back: they may turn out to be part of a thought
+        self._drafts_from: int | None = None  # `_pieces` from here on are held back: they may be part of a thought
         self._thought_end = ""  # the tag that the leading thought still lacks
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
@@ -116,9 +116,10 @@ class MessageParser:
         out = MessageDelta("".join(self._content), "".join(self._reasoning))
         self._content.clear()
         self._reasoning.clear()
-        if self._pieces and not self._drafting:
-            out.calls = [call for call in _merged(self._pieces) if self._parallel or call.index == 0]
-            self._pieces = []
+        if certain := self._pieces[: self._drafts_from]:
+            out.calls = [call for call in _merged(certain) if self._parallel or call.index == 0]
+            del self._pieces[: len(certain)]
+            self._drafts_from = None if self._drafts_from is None else 0
         return out
 
     def _begin(self, name: str, arguments: str = "") -> None:
@@ -172,7 +173,7 @@ class MessageParser:
         marks = (*ends, *(() if self._structured else self._openers))
         written: list[str] = []  # everything from the first call on
         between: list[str] = []  # the same without the calls
-        kept, self._drafting, after = len(self._pieces), True, ""
+        self._drafts_from, after = len(self._pieces), ""
         mark = yield from scan.until(thought, *marks)
         while mark in self._openers:
             yield from self._block(self._openers[mark], mark, between.append if self.calls > before else thought)
@@ -184,8 +185,8 @@ class MessageParser:
             between.append(after)
         yield from scan.accept(mark)
         if written and mark and (after.strip() or (yield from scan.sees(*self._openers))):
-            self.calls, self._pieces, between = before, self._pieces[:kept], written
-        self._drafting = False
+            self.calls, self._pieces, between = before, self._pieces[: self._drafts_from], written
+        self._drafts_from = None
         thought("".join(between))
         yield from self._skip_space()
 
