@@ -14,7 +14,8 @@ from typing import Any
 import trio
 from msgspec import Struct
 
-from meshd.api.journal import AnswerOrigin, Recorder
+from meshd.api.answer_form import AnswerForm
+from meshd.api.journal import AnswerOrigin, Recorder, finished_events
 from meshd.api.message import Headers
 from meshd.chain.request import (
     Chain,
@@ -53,27 +54,27 @@ class AnswerStream:
         events: Events,
         request: GenerationRequest,
         text: Text,
-        stops: tuple[str, ...],
+        form: AnswerForm,
         started: Started,
         *,
         origin: AnswerOrigin,
-        markup: bool,
     ) -> None:
-        self._markup = markup
+        self._markup = form.markup
         self._events = events
-        self._request = request
         self._text = text
-        self._each = bool(stops) or request.sampling.logprobs is not None
-        self._detokenizer = Detokenizer(stops)
+        self._each = bool(form.stops) or request.sampling.logprobs is not None
+        self._detokenizer = Detokenizer(form.stops)
         self._begun = trio.current_time()
         self._first_at: float | None = None
         self._first_piece: TextDelta | None = None
+        self.request = request
         self.started = started
         self.origin = origin
+        self.resumed_text = ""  # of the forced ids: what the client has already
         self.choices: list[Choice] = []
         self.prompt_choices: tuple[Choice, ...] = ()  # `Tokens.prompt`
         self.finish_reason = ""
-        self.report: Finished = _no_report(started)
+        self.report: Finished = started.report("")
         self.waited_ms = 0.0  # until the first piece
 
     @property
@@ -87,8 +88,8 @@ class AnswerStream:
 
     async def prime(self) -> None:
         """Consume the forced ids, then wait for the first piece. Until it arrives, an error can still set the HTTP status."""
-        if self._request.forced:
-            await self._read(list(self._request.forced))
+        if self.request.forced:
+            self.resumed_text = await self._read(self.request.forced)
         self._first_piece = await self._next()
         self.waited_ms = (trio.current_time() - self._begun) * 1000
 
@@ -141,8 +142,13 @@ class AnswerStream:
         self.choices += taken
         return TextDelta(tuple(taken), text)
 
-    async def _read(self, ids: list[int]) -> str:
-        return await _read(self._detokenizer, self._text, ids, self._request.eos_ids, markup=self._markup)
+    async def _read(self, ids: Sequence[int]) -> str:
+        """The text that becomes certain with these ids; end tokens have none."""
+        said = [token for token in ids if token not in self.request.eos_ids]
+        if not said:
+            return ""
+        parts = self._detokenizer.add(said)
+        return self._detokenizer.feed([await self._text.decode(part, markup=self._markup) for part in parts])
 
     def _stopped(self) -> bool:
         """True once a stop string was met."""
@@ -165,53 +171,23 @@ class AnswerStream:
         self.report = Finished("stop", self.report.route, self.report.routing, (), timings)
 
 
-async def _read(
-    detokenizer: Detokenizer, text: Text, ids: Sequence[int], eos_ids: frozenset[int], *, markup: bool = False
-) -> str:
-    """The text that becomes certain with these ids; end tokens have none."""
-    said = [token for token in ids if token not in eos_ids]
-    if not said:
-        return ""
-    return detokenizer.feed([await text.decode(part, markup=markup) for part in detokenizer.add(said)])
-
-
-async def last_words(text: Text, request: GenerationRequest, stops: tuple[str, ...]) -> tuple[str, str]:
-    """Return the held-back text and finish reason of an answer whose ids are all ``forced``. The client may still lack that
-    text."""
-    detokenizer = Detokenizer(stops)
-    await _read(detokenizer, text, request.forced, request.eos_ids)
-    rest = detokenizer.finish()
-    ended = detokenizer.stopped or request.forced[-1] in request.eos_ids
-    return rest, "stop" if ended else "length"
-
-
-def _no_report(started: Started) -> Finished:
-    """Return a provisional report from the start event."""
-    hops = tuple(HopReport(hop.node_id, hop.layers) for hop in started.route)
-    return Finished("", hops, started.routing or RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0))
-
-
 @asynccontextmanager
 async def answering(
-    chain: Chain,
-    text: Text,
-    request: GenerationRequest,
-    stops: tuple[str, ...],
-    *,
-    markup: bool = False,
-    recorder: Recorder | None = None,
+    chain: Chain, text: Text, request: GenerationRequest, form: AnswerForm, recorder: Recorder | None
 ) -> AsyncIterator[AnswerStream]:
     """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
     origin = AnswerOrigin(request.sampling.seed, int(time.time()))
     async with AsyncExitStack() as stack:
-        if recorder is None:
+        if request.over:  # no hop is needed, but the client may still lack the text that was held back
+            events = finished_events(request)
+        elif recorder is None:
             events = await stack.enter_async_context(chain.generate(request))
         else:
             events, origin = await stack.enter_async_context(recorder.generate(chain, request, origin))
         started = await anext(events, None)
         if not isinstance(started, Started):
             raise PeerError("the chain's first event was not its start")
-        answer = AnswerStream(events, request, text, stops, started, origin=origin, markup=markup)
+        answer = AnswerStream(events, request, text, form, started, origin=origin)
         await answer.prime()
         yield answer
 

@@ -18,7 +18,6 @@ from meshd.api.parameters import supported
 from meshd.api.pictures import RequestPictures
 from meshd.api.tools import check_call_count, read_calls, read_tools
 from meshd.api.truncation import cuts, from_cut
-from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
 from meshd.inference.engine import Sampling
@@ -44,15 +43,6 @@ class EntryModel:
     spec: ModelSpec
     pictures: RequestPictures = field(default_factory=RequestPictures)
     embedder: EmbedderSpec | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class ParsedRequest:
-    """A validated request, with ``max_tokens`` capped to the context. The API applies ``stops``."""
-
-    request: GenerationRequest
-    stops: tuple[str, ...]
-    stream: bool
 
 
 def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:

@@ -34,10 +34,14 @@ class Budget:
             share.grow(amount)
             yield share
         finally:
-            self.used -= share.taken
-            self._held[tenant] -= share.taken
-            if not self._held[tenant]:
-                del self._held[tenant]
+            share.release()
+
+    def give_back(self, tenant: str, amount: int) -> None:
+        """Undo a `take`."""
+        self.used -= amount
+        self._held[tenant] -= amount
+        if not self._held[tenant]:
+            del self._held[tenant]
 
     def take(self, tenant: str, amount: int) -> None:
         """Reserve ``amount``, or raise Busy."""
@@ -61,3 +65,8 @@ class Share:
         """Take more, or raise Busy and take nothing."""
         self._budget.take(self._tenant, amount)
         self.taken += amount
+
+    def release(self) -> None:
+        """Give back all that was taken."""
+        self._budget.give_back(self._tenant, self.taken)
+        self.taken = 0

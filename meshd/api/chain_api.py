@@ -1,11 +1,15 @@
 """``POST /chain``: the native inference endpoint, with route and recovery reports and resume on another node.
 
-`read` validates the request before any hop is contacted. `answer_chain` runs it.
+`read` validates the request before any hop is contacted. `answer_chain` runs it. The text comes as the model wrote it, unless
+the request has tools or a schema: then it is parsed as a chat completion is. A resumed answer's ids pass through the same parser
+first, so the stream goes on exactly where it was cut.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,28 +20,30 @@ from meshd.api.answer import (
     answer_headers,
     answering,
     drafts_json,
-    last_words,
     recoveries_json,
     route_json,
     started_headers,
     timings_json,
     usage_json,
 )
+from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form
+from meshd.api.assistant_message import AssistantMessage
 from meshd.api.body import (
     EntryModel,
-    ParsedRequest,
     chat_prompt,
     read_sampling,
-    read_stops,
     room_for,
     with_room,
 )
 from meshd.api.fields import Fields
 from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.next_turn import prepare_next_turn
 from meshd.api.node import ApiModel
-from meshd.api.parameters import supported
+from meshd.api.parameters import MAX_TOKENS, supported
 from meshd.api.sse import SSE_HEADERS, frame
+from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import pack_ids
 from meshd.directory import Directory
 from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
 from meshd.vocabulary import NodeId
@@ -51,11 +57,13 @@ GET_HINT = (
 
 
 @dataclass(frozen=True, slots=True)
-class _Source:
-    """Where the prompt came from, as the errors name it."""
+class ChainRequest:
+    """A validated request, with ``max_tokens`` capped to the context."""
 
-    param: str
-    ids: tuple[int, ...]
+    request: GenerationRequest
+    form: AnswerForm
+    stream: bool
+    chat: Fields | None  # the body, if it is a conversation whose answer is parsed
 
 
 def deadline_s(fields: Fields) -> float | None:
@@ -63,11 +71,11 @@ def deadline_s(fields: Fields) -> float | None:
     return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
 
 
-async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request) -> ParsedRequest:
+async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request) -> ChainRequest:
     """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
-    max_tokens = supported(fields, "max_tokens", 1)
+    parsed = any(map(fields.given, ("tools", *STRUCTURE_PARAMETERS)))
+    max_tokens = supported(fields, "max_tokens", MAX_TOKENS if parsed else 1)  # one token is never a call
     sampling = read_sampling(fields, node, temperature=0.0)
-    stops = read_stops(fields)
     stream = fields.flag("stream")
     drafts = fields.flag("drafts", True)
     kv = fields.choice("kv", ("sticky", "stateless"))
@@ -75,18 +83,22 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
     forced = _forced(fields, owner, sampling.temperature)
     pinned = _pinned(fields, node.directory())
     began = trio.current_time() - asked.waited_s
-    source = await _prompt(fields, owner)
-    room = room_for(source.ids, owner.spec, source.param)
+    source = _source(fields)
+    if chat := fields if parsed and source == "messages" else None:
+        prompt, form = await read_conversation(chat, owner, None, max_tokens)
+    else:
+        prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
+    room = room_for(prompt, owner.spec, source)
     _check_forced(forced, max_tokens, room)
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
-        pictures = await owner.pictures.of(source.ids)
+        pictures = await owner.pictures.of(prompt)
     if waiting.cancelled_caught:
         raise DeadlineExceeded("the request's deadline came while its pictures were encoded")
     request = GenerationRequest(
-        prompt=source.ids,
+        prompt=tuple(prompt),
         max_tokens=with_room(max_tokens, room),
         sampling=sampling,
-        eos_ids=owner.text.eos_ids,
+        eos_ids=form.eos_ids,
         forced=forced,
         pinned=pinned,
         sticky=node.sticky if kv is None else kv == "sticky",
@@ -95,23 +107,28 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
         else max(0.0, whole_s - (trio.current_time() - began if pictures else asked.waited_s)),
         tenant=asked.tenant,
         drafts=drafts,
-        answers=owner.text.template.turns.answers(source.ids),
+        constraint=form.constraint(),
+        answers=owner.text.template.turns.answers(prompt),
         pictures=pictures,
     )
-    return ParsedRequest(request, stops, stream)
+    return ChainRequest(request, form, stream, chat)
 
 
-async def _prompt(fields: Fields, owner: EntryModel) -> _Source:
+def _source(fields: Fields) -> str:
+    """Return the field that the prompt comes from."""
     names = [name for name in ("prompt", "tokens", "messages") if fields.given(name)]
     if len(names) != 1:
         found = "none" if not names else " and ".join(names)
         raise CallerError(f"give exactly one of prompt, tokens and messages; found {found}", param="prompt")
-    if names == ["tokens"]:
-        return _Source("tokens", fields.ids("tokens", owner.spec.vocab_size) or ())
-    if names == ["messages"]:
-        return _Source("messages", tuple(await chat_prompt(fields, owner)))
-    prompt = fields.text("prompt")
-    return _Source("prompt", tuple(await owner.text.encode(prompt, limit=owner.spec.context)))
+    return names[0]
+
+
+async def _prompt(source: str, fields: Fields, owner: EntryModel) -> Sequence[int]:
+    if source == "tokens":
+        return fields.ids("tokens", owner.spec.vocab_size) or ()
+    if source == "messages":
+        return await chat_prompt(fields, owner)
+    return await owner.text.encode(fields.text("prompt"), limit=owner.spec.context)
 
 
 def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:
@@ -154,93 +171,70 @@ def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
 
 
 async def answer_chain(
-    asked: ParsedRequest, owner: EntryModel, node: ApiModel, request: Request, writer: Writer
+    asked: ChainRequest, owner: EntryModel, node: ApiModel, request: Request, writer: Writer
 ) -> Response | None:
     """Run the request, whole or streamed."""
-    if asked.request.over:
-        return await _nothing_left(asked, owner, request, writer)
-    if not asked.stream:
-        async with answering(node.chain, owner.text, asked.request, asked.stops) as answer:
-            text = "".join([piece.text async for piece in answer])
-        document = _whole(answer, asked, owner, node.directory(), text)
-        return json_response(document, headers=answer_headers(answer.report, node.directory()))
-    async with answering(node.chain, owner.text, asked.request, asked.stops, recorder=request.recorder) as answer:
-        await _stream(answer, asked, owner, node, writer)
-    return None
+    async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:
+        reply = _Reply(answer, asked, owner)
+        if asked.stream:
+            await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
+            await writer.send(frame({**reply.head, "route": route_json(answer.report.route, node.directory())}))
+        held_back = ""
+        async for piece in answer:
+            if not piece.choices:  # the last one
+                held_back = piece.text
+                continue
+            event = {"tokens": [choice.token for choice in piece.choices], **reply.push(piece.text)}
+            if asked.stream:
+                await writer.send(frame(event))
+        rest = {"tokens": [], **reply.push(held_back, last=True)}
+        document = reply.whole(node.directory())
+        if asked.stream:  # in one write: a client that got the rest without the end would receive it twice
+            await writer.send((frame(rest) if any(rest.values()) else b"") + frame(document))
+    if asked.chat is not None:
+        prepare_next_turn(node.chain, asked.chat, owner, answer, reply.message.json())
+    return None if asked.stream else json_response(document, headers=answer_headers(answer.report, node.directory()))
 
 
-async def _stream(
-    answer: AnswerStream, asked: ParsedRequest, owner: EntryModel, node: ApiModel, writer: Writer
-) -> None:
-    await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
-    route = route_json(answer.report.route, node.directory())
-    await writer.send(frame({**_head(answer.session, answer.origin.seed, owner), "route": route}))
-    text = rest = ""
-    async for piece in answer:
-        text += piece.text
-        if piece.choices:
-            await writer.send(frame({"tokens": [choice.token for choice in piece.choices], "text": piece.text}))
-        else:  # the last one
-            rest = piece.text
-    await writer.send(_end(rest, _whole(answer, asked, owner, node.directory(), text)))
+class _Reply:
+    """The fields of an answer's events."""
+
+    def __init__(self, answer: AnswerStream, asked: ChainRequest, owner: EntryModel) -> None:
+        self._answer = answer
+        self._text: list[str] = []
+        seed = answer.origin.seed
+        self.head = {"id": answer.session, "seed": seed, "model": owner.spec.name, "digest": owner.spec.digest}
+        self.message = AssistantMessage(asked.form.parser(), _lasting_id(asked.request, seed) if asked.chat else "")
+        self.message.push(answer.resumed_text)
+
+    def push(self, text: str, *, last: bool = False) -> dict[str, Any]:
+        """Take more text, and return what became certain with it."""
+        delta = self.message.delta_json(self.message.push(text, last=last))
+        self._text.append(delta.pop("content", ""))
+        return {"text": self._text[-1], **delta}
+
+    def whole(self, directory: Directory) -> dict[str, Any]:
+        """The answer. Its calls and its reasoning include what came before a resume: half a call is of no use."""
+        answer, report, message = self._answer, self._answer.report, self.message.json()
+        first = answer.choices[0] if answer.choices else None
+        completion = len(answer.request.forced) + len(answer.choices)
+        return {
+            **self.head,
+            "tokens": [choice.token for choice in answer.choices],
+            "text": "".join(self._text),
+            **{name: message[name] for name in ("reasoning_content", "tool_calls") if name in message},
+            "argmax": first.argmax if first else None,
+            "logit": first.logit if first else None,
+            "finish_reason": self.message.finish_reason(answer.finish_reason),
+            "usage": usage_json(len(answer.request.prompt), completion, report.cached_tokens),
+            "route": route_json(report.route, directory),
+            "routing": {"mode": report.routing.mode, "signature": report.routing.signature},
+            "recoveries": recoveries_json(report.recoveries, directory),
+            "timings": timings_json(report.timings),
+            "drafts": drafts_json(report.timings),
+        }
 
 
-def _end(rest: str, document: dict[str, Any]) -> bytes:
-    """Return the final events as one write. A client that got the held-back text without the end would receive it twice."""
-    return (frame({"tokens": [], "text": rest}) if rest else b"") + frame(document)
-
-
-def _head(session: str, seed: int, owner: EntryModel) -> dict[str, Any]:
-    return {
-        "id": session,
-        "seed": seed,
-        "model": owner.spec.name,
-        "digest": owner.spec.digest,
-    }
-
-
-def _whole(
-    answer: AnswerStream, asked: ParsedRequest, owner: EntryModel, directory: Directory, text: str
-) -> dict[str, Any]:
-    report = answer.report
-    first = answer.choices[0] if answer.choices else None
-    completion = len(asked.request.forced) + len(answer.choices)
-    return {
-        **_head(answer.session, answer.origin.seed, owner),
-        "tokens": [choice.token for choice in answer.choices],
-        "text": text,
-        "argmax": first.argmax if first else None,
-        "logit": first.logit if first else None,
-        "finish_reason": answer.finish_reason,
-        "usage": usage_json(len(asked.request.prompt), completion, report.cached_tokens),
-        "route": route_json(report.route, directory),
-        "routing": {"mode": report.routing.mode, "signature": report.routing.signature},
-        "recoveries": recoveries_json(report.recoveries, directory),
-        "timings": timings_json(report.timings),
-        "drafts": drafts_json(report.timings),
-    }
-
-
-async def _nothing_left(asked: ParsedRequest, owner: EntryModel, request: Request, writer: Writer) -> Response | None:
-    """Resend a finished answer's held-back text and final events, without any hop."""
-    rest, reason = await last_words(owner.text, asked.request, asked.stops)
-    document = {
-        **_head(request.request_id, asked.request.sampling.seed, owner),
-        "tokens": [],
-        "text": rest,
-        "argmax": None,
-        "logit": None,
-        "finish_reason": reason,
-        "usage": usage_json(len(asked.request.prompt), len(asked.request.forced), 0),
-        "route": [],
-        "routing": {"mode": "cold", "signature": ""},
-        "recoveries": [],
-        "timings": {"ttft_ms": 0, "total_ms": 0, "tokens_per_s": 0},
-        "drafts": {"source": "none", "proposed": 0, "accepted": 0},
-    }
-    if not asked.stream:
-        return json_response(document)
-    await writer.start(200, SSE_HEADERS)
-    await writer.send(frame(_head(request.request_id, asked.request.sampling.seed, owner)))
-    await writer.send(_end(rest, document))
-    return None
+def _lasting_id(request: GenerationRequest, seed: int) -> str:
+    """Return an id for an answer's calls that every entry finds again, unlike the session's."""
+    return hashlib.sha256(b"%d %b" % (seed, pack_ids(list(request.prompt)))).hexdigest()

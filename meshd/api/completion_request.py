@@ -5,34 +5,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from msgspec import structs
 
+from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.answer_size import most_answer_tokens
-from meshd.api.body import EntryModel, chat_prompt, is_continued, read_sampling, read_stops, room_for, with_room
+from meshd.api.body import EntryModel, read_sampling, room_for, with_room
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.node import ApiModel
 from meshd.api.notes import Notes
 from meshd.api.parameters import MAX_TOKENS, refuse, with_model_defaults
-from meshd.api.structured import read_bias, read_structure
-from meshd.api.tools import read_tools
+from meshd.api.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
-from meshd.inference.engine import MAX_TOP, Constraint
-from meshd.inference.text.detokenize import THINK
-from meshd.inference.text.grammar import answer_grammar
-from meshd.inference.text.text import Text
-from meshd.inference.text.tool_formats import HARMONY, HERMES
-from meshd.inference.text.tool_parser import MessageParser
+from meshd.inference.engine import MAX_TOP
 
 COMPLETION_TOKENS: Final = 16
 MAX_N: Final = 128
 MAX_ANSWERS: Final = 1024  # prompts times n
-_TAIL_TOKENS: Final = 32  # enough for a reasoning tag and line breaks, in single bytes too
-_SPARE_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,17 +34,15 @@ class CompletionRequest:
 
     generations: tuple[GenerationRequest, ...]
     n: int
-    stops: tuple[str, ...]
+    form: AnswerForm
     stream: bool
     include_usage: bool
     include_route: bool
     cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
-    markup: bool  # see `Text.decode`
-    parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     echo: bool = False
     prompt_only: bool = False  # ``max_tokens`` is 0
     ignored: tuple[str, ...] = ()  # parts of the conversation that the model does not get
-    chat: Fields | None = None  # the request, if its answer is the one that a next turn will follow
+    chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
 
 
 async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
@@ -62,60 +53,23 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
     if alternatives and not logprobs:
         raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
     max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
-    use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
     notes = Notes()
-    if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
-        fields = fields.replaced({"prefill_assistant": None})
-        notes.name("prefill_assistant")
-    prompt = await chat_prompt(fields, owner, notes, max_tokens)
-    form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
-    if use.forced or structure:
-        content = None if use.forced else structure
-        # A model that was not trained on tools repeats a forced call until its context ends.
-        parallel = use.parallel and template.tools is not None and form.shows != "nothing"
-        grammar = await owner.text.grammar(
-            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
-        )
-    ends = owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset())
-    wish = _Wish("messages", [prompt], max_tokens, alternatives if logprobs else None, grammar, ends)
-
-    def parser() -> MessageParser:
-        opened = think is not None and not think[0]
-        tags = template.think_tags if template.thinks else None
-        made = MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
-        if form == HARMONY and is_continued(fields):
-            made.push("<|message|>")  # the prompt has the header
-        return made
-
-    markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
+    prompt, form = await read_conversation(fields, owner, notes, max_tokens)
+    wish = _Wish("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
     wanted = _wanted(fields, owner, node, tenant, wish)
     if pictures := await owner.pictures.of(prompt):
         wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
-    first = wanted.generations[0]
-    chat = fields if wanted.n == 1 and first.sticky and first.answers is not None and not is_continued(fields) else None
-    stops = () if use.forced else wanted.stops
-    return replace(wanted, parser=parser, markup=markup, stops=stops, ignored=notes.names, chat=chat)
-
-
-async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
-    """The reasoning tags that the answer may still write, as `answer_grammar` takes them."""
-    if not text.template.thinks:
-        return None
-    begin, end = text.template.think_tags
-    tail = (await text.decode(prompt[-_TAIL_TOKENS:], markup=True)).rstrip()
-    return None if tail.endswith(end) else ("" if tail.endswith(begin) else begin, end)
+    return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
 
 
 async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
     """``POST /v1/completions``."""
-    refuse(fields, "tools", "tool_choice")
-    echo, structure = fields.flag("echo"), read_structure(fields)
+    echo, form = fields.flag("echo"), await read_text_form(fields, owner)
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
     max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
     prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
-    grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""
     most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
-    wish = _Wish("prompt", prompts, most, alternatives, grammar, owner.text.eos_ids)
+    wish = _Wish("prompt", prompts, most, alternatives, form)
     return replace(_wanted(fields, owner, node, tenant, wish), echo=echo, prompt_only=max_tokens == 0)
 
 
@@ -158,20 +112,15 @@ class _Wish:
     prompts: Sequence[Sequence[int]]
     max_tokens: int | None
     logprobs: int | None
-    grammar: bytes
-    eos_ids: frozenset[int]
+    form: AnswerForm
 
 
 def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish: _Wish) -> CompletionRequest:
     fields = with_model_defaults(fields, owner.text.sampling)
     sampling = read_sampling(fields, node, temperature=1.0, logprobs=wish.logprobs)
     n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(wish.prompts)))
-    ends = frozenset() if fields.flag("ignore_eos") else wish.eos_ids
-    if wish.grammar:
-        ends = wish.eos_ids or _SPARE_END
     bias = read_bias(fields, owner.spec.vocab_size)
     min_tokens = fields.integer("min_tokens", 0, 0, wish.max_tokens or MAX_TOKENS)
-    constrained = wish.grammar or bias or min_tokens
     echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in wish.prompts]
     held = most_answer_tokens(echoed, n, wish.logprobs, stream=fields.flag("stream"))
     scored = fields.flag("echo") and wish.logprobs is not None
@@ -180,10 +129,10 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
             prompt=prompt,
             max_tokens=with_room(wish.max_tokens, with_room(held, room_for(prompt, owner.spec, wish.param))),
             sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
-            eos_ids=ends,
+            eos_ids=wish.form.eos_ids,
             sticky=node.sticky,
             tenant=tenant,
-            constraint=Constraint(wish.grammar, bias, min_tokens, tuple(sorted(ends))) if constrained else None,
+            constraint=wish.form.constraint(bias, min_tokens),
             score_prompt=scored,
             answers=answers,
         )
@@ -195,10 +144,9 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
     return CompletionRequest(
         generations,
         n,
-        stops=read_stops(fields),
+        wish.form,
         stream=fields.flag("stream"),
         include_usage=fields.object("stream_options").flag("include_usage"),
         include_route=fields.object("stream_options").flag("include_route"),
         cut_to=least if least < (wish.max_tokens or 0) or least == held != wish.max_tokens else None,
-        markup=bool(wish.grammar),
     )

@@ -21,9 +21,10 @@ import trio
 from msgspec import Meta
 
 from meshd.api.app import TYPED_MODEL, App
+from meshd.api.budget import Budget
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
-from meshd.api.journal import Journal, JournalKeeper, Recorder
+from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
 from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
 from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
@@ -107,18 +108,18 @@ class RequestForwarder:
     def __init__(self, links: Links, directory: Callable[[], Directory]) -> None:
         self._links = links
         self._directory = directory
+        self._journals = Budget(ALL_NOTES_BYTES, "journals")
 
     async def __call__(
         self, request: Request, writer: Writer, *, digest: str, deadline_s: float | None
     ) -> Response | None:
         wait_s = math.inf if deadline_s is None else deadline_s + LATE_S
-        with trio.move_on_after(wait_s):
-            return await self._ask_each(request, writer, digest)
+        with trio.move_on_after(wait_s), self._journals.share(request.tenant) as memory:
+            return await self._ask_each(request, _ToClient(writer, JournalKeeper(memory)), digest)
         raise DeadlineExceeded(f"no entry of this room answered within the {deadline_s:g} s that the request gives")
 
-    async def _ask_each(self, request: Request, writer: Writer, digest: str) -> Response | None:
+    async def _ask_each(self, request: Request, way_out: _ToClient, digest: str) -> Response | None:
         began = trio.current_time()
-        way_out = _ToClient(writer)
         last: MeshdError | None = None
         busy: Busy | None = None
         unsupported: Response | None = None
@@ -139,8 +140,8 @@ class RequestForwarder:
                 if way_out.kept.parts > had:
                     name = self._directory().label(entry)
                     gone = f"{name}, which answered in this node's place, is gone: {error.message}"
-                    if not way_out.kept.complete or isinstance(error, BadFrame):
-                        raise NotReady(gone) from error
+                    if why := "its stream was malformed" if isinstance(error, BadFrame) else way_out.kept.gap:
+                        raise NotReady(f"{gone}; the answer cannot be continued: {why}") from error
                     same_model = entries(self._directory(), member.advert.offer.digest)
                     left, again = deque(each for each in same_model if each.node_id != entry), set()
                 last = error
@@ -179,9 +180,9 @@ def _refusal_untrusted(response: Response | None) -> Json:
 class _ToClient:
     """The way to the client, for the entries that are asked in turn. ``kept``: what it has of the answer."""
 
-    def __init__(self, writer: Writer) -> None:
+    def __init__(self, writer: Writer, kept: JournalKeeper) -> None:
         self._writer = writer
-        self.kept = JournalKeeper()
+        self.kept = kept
 
     @property
     def started(self) -> bool:

@@ -9,21 +9,25 @@ Invariant: the notes that were sent cover every part that was sent. A checksum p
 
 from __future__ import annotations
 
+import uuid
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import trio
 from msgspec import Meta, Struct, structs
 
-from meshd.chain.request import Chain, Event, Events, Finished, GenerationRequest, RouteUse, Started, Timings, Tokens
-from meshd.errors import BadFrame, NotReady
+from meshd.api.budget import Share
+from meshd.chain.request import Chain, Event, Events, Finished, GenerationRequest, Started, Tokens
+from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted
+from meshd.vocabulary import SessionId
 
 MAX_NOTES_BYTES: Final = 8 << 20  # about 100,000 tokens, or 20,000 with 20 alternatives each
+ALL_NOTES_BYTES: Final = 4 * MAX_NOTES_BYTES  # of all streams that a node forwards
 
 
 class AnswerOrigin(Struct, frozen=True, array_like=True):
@@ -58,30 +62,40 @@ def _checksum(before: int, part: bytes) -> int:
 
 
 class JournalKeeper:
-    """The forwarding node's side: what the client has got."""
+    """The forwarding node's side: what the client has got. The notes take their bytes from ``memory``.
 
-    def __init__(self) -> None:
+    A stream whose notes find no room goes on without them. ``gap`` then says why no entry can continue it.
+    """
+
+    def __init__(self, memory: Share) -> None:
         self.parts = 0
-        self._checksum = self._size = 0
-        self._notes: list[bytes] | None = []
+        self.gap = ""
+        self._memory = memory
+        self._checksum = 0
+        self._notes: list[bytes] = []
 
     def add(self, part: bytes, notes: bytes | None) -> None:
         """Count a part. ``notes`` is None if its entry is of a version that records nothing."""
         self.parts += 1
         self._checksum = _checksum(self._checksum, part)
-        self._size += len(notes or b"")
-        if notes is None or self._size > MAX_NOTES_BYTES:
-            self._notes = None
-        elif notes and self._notes is not None:
-            self._notes.append(notes)
+        if notes is None:
+            self._give_up("that node's version keeps no journal")
+        elif self._memory.taken + len(notes) > MAX_NOTES_BYTES:
+            self._give_up("it is too long for a journal")
+        elif notes and not self.gap:
+            try:
+                self._memory.grow(len(notes))
+                self._notes.append(notes)
+            except Busy:
+                self._give_up("other streams had filled this node's memory for journals")
 
-    @property
-    def complete(self) -> bool:
-        """False once notes are missing: no entry can continue the answer then."""
-        return self._notes is not None
+    def _give_up(self, why: str) -> None:
+        self.gap = self.gap or why
+        self._notes.clear()
+        self._memory.release()
 
     def journal(self) -> Journal:
-        return Journal(tuple(self._notes or ()), self.parts, self._checksum)
+        return Journal(tuple(self._notes), self.parts, self._checksum)
 
 
 @dataclass(slots=True)
@@ -110,19 +124,20 @@ class Recorder:
         else:
             past = _Recorded(origin)
             self._new.append(_Note(origin))
-        ids = [choice.token for event in past.events if isinstance(event, Tokens) for choice in event.choices]
+        drawn = [event for event in past.events if isinstance(event, Tokens)]
+        ids = [choice.token for event in drawn for choice in event.choices]
+        cached = drawn[0].cached_tokens if drawn else None
         sampling = structs.replace(request.sampling, seed=past.origin.seed)
         rest = replace(request, forced=(*request.forced, *ids), sampling=sampling)
         async with AsyncExitStack() as stack:
             live = None
             if ids and rest.over and not isinstance(past.events[-1], Finished):  # only the report was lost
-                reason = "stop" if ids[-1] in rest.eos_ids else "length"
-                past.events.append(Finished(reason, (), RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0)))
+                past.events.append(cast(Started, past.events[0]).report(_reason(rest), drawn[0].cached_tokens))
             if not (past.events and isinstance(past.events[-1], Finished)):
                 live = await stack.enter_async_context(chain.generate(rest))
                 if past.events:
                     await anext(live, None)  # the recorded start stands for this one
-            yield _Replay(past.events, live, self._new), past.origin
+            yield _Replay(past.events, live, self._new, cached), past.origin
 
     def repeats(self, part: bytes) -> bool:
         """Return True if the client has this part already. Raises NotReady if it has another in its place."""
@@ -146,11 +161,24 @@ class Recorder:
         return notes
 
 
-class _Replay:
-    """Implements `Events`: the recorded ones, then those of ``live``, which are added to ``notes``."""
+def finished_events(request: GenerationRequest) -> Events:
+    """Return the events of a request whose forced ids are the whole answer."""
+    started = Started(SessionId(uuid.uuid4().hex))
+    return _Replay(deque([started, started.report(_reason(request))]), None, [], None)
 
-    def __init__(self, past: deque[Event], live: Events | None, notes: list[_Note]) -> None:
-        self._past, self._live, self._notes = past, live, notes
+
+def _reason(over: GenerationRequest) -> str:
+    return "stop" if over.forced[-1] in over.eos_ids else "length"
+
+
+class _Replay:
+    """Implements `Events`: the recorded ones, then those of ``live``, which are added to ``notes``.
+
+    ``cached``: the cached tokens that the answer began with, if it had begun. ``live`` would count what the lost entry computed.
+    """
+
+    def __init__(self, past: deque[Event], live: Events | None, notes: list[_Note], cached: int | None) -> None:
+        self._past, self._live, self._notes, self._cached = past, live, notes, cached
 
     def __aiter__(self) -> _Replay:
         return self
@@ -162,6 +190,8 @@ class _Replay:
         if self._live is None:
             raise StopAsyncIteration
         event = await anext(self._live)
+        if isinstance(event, Finished) and self._cached is not None:
+            event = replace(event, cached_tokens=self._cached)
         if isinstance(event, Tokens):
             self._notes.append(_Note(tokens=event))
         else:
@@ -181,7 +211,7 @@ def _answers_untrusted(journal: Journal) -> deque[_Recorded]:
         for note in unpack_untrusted(notes, list[_Note]):
             if note.origin is not None:
                 answers.append(_Recorded(note.origin))
-            elif answers and (event := note.started or note.tokens or note.finished):
+            elif answers and (event := (note.tokens or note.finished) if answers[-1].events else note.started):
                 answers[-1].events.append(event)
             else:
                 raise BadFrame("a journal has a note that belongs to no answer")

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, Final, cast
 
-from meshd.api.body import EntryModel, chat_prompt
+from meshd.api.answer import AnswerStream
+from meshd.api.body import EntryModel, chat_prompt, is_continued
 from meshd.api.fields import Fields
 from meshd.api.notes import Notes
-from meshd.chain.request import Finished, GenerationRequest
+from meshd.chain.request import Chain, Finished, GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.inference.schedule import Schedule, same_ids
 
 FEW_TOKENS: Final = 8  # not worth a request of their own
 
 
-async def history_request(
+def prepare_next_turn(
+    chain: Chain, fields: Fields, owner: EntryModel, answer: AnswerStream, message: Mapping[str, Any]
+) -> None:
+    """Let the room read ahead after a chat's finished answer, if that is cached and a turn of its own."""
+    asked = answer.request
+    if asked.sticky and asked.answers is not None and answer.report.route and not is_continued(fields):
+        tokens = [*asked.forced, *(choice.token for choice in answer.choices)]
+        chain.prewarm(partial(_history_request, fields, owner, asked, tokens, message=message, report=answer.report))
+
+
+async def _history_request(
     fields: Fields,
     owner: EntryModel,
     asked: GenerationRequest,

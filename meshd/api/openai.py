@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any
 
 from meshd.api.answer import (
@@ -21,13 +20,12 @@ from meshd.api.answer import (
     timings_json,
     usage_json,
 )
-from meshd.api.body import (
-    EntryModel,
-)
+from meshd.api.assistant_message import AssistantMessage
+from meshd.api.body import EntryModel
 from meshd.api.completion_request import CompletionRequest
 from meshd.api.journal import Recorder
 from meshd.api.message import Response, Writer, dump_json, json_response
-from meshd.api.next_turn import history_request
+from meshd.api.next_turn import prepare_next_turn
 from meshd.api.node import ApiModel
 from meshd.api.notes import ignored_headers
 from meshd.api.sse import DONE, SSE_HEADERS, frame
@@ -36,7 +34,7 @@ from meshd.chain.request import Finished
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import Choice
 from meshd.inference.text.text import Text
-from meshd.inference.text.tool_parser import CallDelta, MessageDelta, joined
+from meshd.inference.text.tool_parser import MessageDelta
 from meshd.models.names import find_model, nearest_model
 
 
@@ -117,9 +115,7 @@ async def answer_openai(
             await writer.send(frame({**head, "choices": [], "mesh": mesh}))
 
     for index, request in enumerate(wanted.generations):
-        async with answering(
-            node.chain, owner.text, request, wanted.stops, markup=wanted.markup, recorder=recorder
-        ) as answer:
+        async with answering(node.chain, owner.text, request, wanted.form, recorder) as answer:
             head = head or _head(shape, answer, owner, stream=wanted.stream)
             choice = _ChoiceWriter(index, answer, wanted, owner.text, chat=shape.chat)
             if wanted.stream and index == 0:
@@ -131,9 +127,7 @@ async def answer_openai(
                 choices.append(dump_json(await choice.whole()))
         await send_route(answer.report)
         if wanted.chat is not None:
-            tokens = [each.token for each in answer.choices]
-            said = partial(history_request, message=choice.message(), report=answer.report)
-            node.chain.prewarm(partial(said, wanted.chat, owner, request, tokens))
+            prepare_next_turn(node.chain, wanted.chat, owner, answer, choice.message.json())
         answer_tokens += 0 if wanted.prompt_only else len(answer.choices)
         if index % wanted.n == 0:
             prompt_tokens += len(request.prompt)
@@ -168,32 +162,25 @@ class _ChoiceWriter:
         self._request = wanted.generations[index]
         self._text = text
         self._chat = chat
-        self._parser = wanted.parser()
-        self._said: list[MessageDelta] = []
+        self.message = AssistantMessage(wanted.form.parser(), answer.session)
         self._logprobs = None if self._request.sampling.logprobs is None else _Logprobs(text, chat=chat)
 
     async def whole(self) -> dict[str, Any]:
         text, tokens = await self._echo()
-        self._said.append(MessageDelta(text))
         async for piece in self._answer:
             if not self._wanted.prompt_only:
-                self._said.append(self._parser.push(piece.text))
+                self.message.push(piece.text)
                 tokens += self._without_end(piece.choices)
-        self._said.append(self._parser.push("", last=True))
+        self.message.push("", last=True)
         choice = self._common(await self._logprobs.told(tokens) if self._logprobs else None, self._finish_reason())
-        return {**choice, "message": self.message()} if self._chat else {**choice, "text": joined(self._said).content}
-
-    def message(self) -> dict[str, Any]:
-        """All that was said, as a chat's message."""
-        said = joined(self._said)
-        return {"role": "assistant", "content": None if said.calls else "", "refusal": None} | self._delta(said)
+        message = self.message.json()
+        return {**choice, "message": message} if self._chat else {**choice, "text": text + message["content"]}
 
     async def stream(self, send: Callable[[dict[str, Any]], Awaitable[None]]) -> None:
         async def chunk(said: MessageDelta, tokens: Sequence[Choice] | None, finish: str | None = None) -> None:
-            self._said.append(said)
             logprobs = await self._logprobs.told(tokens) if self._logprobs and tokens is not None else None
             if said or logprobs or finish:
-                body = {"delta": self._delta(said)} if self._chat else {"text": said.content}
+                body = {"delta": self.message.delta_json(said)} if self._chat else {"text": said.content}
                 await send(self._common(logprobs, finish) | body)
 
         if self._chat:
@@ -202,8 +189,8 @@ class _ChoiceWriter:
         await chunk(MessageDelta(text), tokens or None)
         async for piece in self._answer:
             if not self._wanted.prompt_only:
-                await chunk(self._parser.push(piece.text), self._without_end(piece.choices) if piece.choices else None)
-        await chunk(self._parser.push("", last=True), None)
+                await chunk(self.message.push(piece.text), self._without_end(piece.choices) if piece.choices else None)
+        await chunk(self.message.push("", last=True), None)
         await chunk(MessageDelta(), None, self._finish_reason())
 
     async def _echo(self) -> tuple[str, list[Choice]]:
@@ -218,29 +205,11 @@ class _ChoiceWriter:
         return [choice for choice in tokens if self._wanted.echo or choice.token not in self._request.eos_ids]
 
     def _finish_reason(self) -> str:
-        reason = "length" if self._wanted.prompt_only else self._answer.finish_reason
-        return "tool_calls" if self._parser.calls and reason == "stop" else reason
+        return self.message.finish_reason("length" if self._wanted.prompt_only else self._answer.finish_reason)
 
     def _common(self, logprobs: dict[str, Any] | None, finish: str | None) -> dict[str, Any]:
         stop = {"stop_reason": self._answer.stop_string} if finish and self._answer.stop_string else {}  # as in vLLM
         return {"index": self._index, "logprobs": logprobs, "finish_reason": finish, **stop}
-
-    def _delta(self, said: MessageDelta) -> dict[str, Any]:
-        calls = [self._call(call) for call in said.calls]
-        parts = {"content": said.content, "reasoning_content": said.reasoning, "tool_calls": calls}
-        return {name: part for name, part in parts.items() if part}
-
-    def _call(self, call: CallDelta) -> dict[str, Any]:
-        place = {"index": call.index} if self._wanted.stream else {}
-        if not call.name:
-            return {**place, "function": {"arguments": call.arguments}}
-        function = {"name": call.name, "arguments": call.arguments}
-        return {
-            **place,
-            "id": f"call_{self._answer.session[:22]}{call.index:02}",
-            "type": "function",
-            "function": function,
-        }
 
 
 @dataclass(slots=True)

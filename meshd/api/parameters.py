@@ -25,6 +25,7 @@ MAX_STOPS: Final = 16
 MAX_STOP_CHARS: Final = 256
 _MAX_UNKNOWN: Final = 24  # names in the header; a proxy takes about 4 kB of headers
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
+_FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # see `answer_form`
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +35,18 @@ class Dialect:
 
     temperature: float | None = None
     any_seed: int | None = -1
-    reads: frozenset[str] = frozenset(
-        {"max_completion_tokens", "tools", "tool_choice", "n", "echo", "logit_bias", "min_tokens", "ignore_eos"}
-        | {"suffix", *STRUCTURE_PARAMETERS}
-    )
+    reads: frozenset[str] = _FORMS | {
+        "max_completion_tokens",
+        "n",
+        "echo",
+        "logit_bias",
+        "min_tokens",
+        "ignore_eos",
+        "suffix",
+    }
 
 
-CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=frozenset())
+CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=_FORMS)
 OPENAI: Final = Dialect()
 
 
@@ -248,7 +254,7 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
     rows = list(_given(fields, dialect))
     refuse(fields, *(name for name, row, _ in rows if isinstance(row, _Refused)))
     # A value that changes nothing counts as not given, whatever its type. With tools, every tool_choice matters.
-    changes: dict[str, Any] = {name: None for name in dialect.reads - {"tool_choice"} if _is_harmless(fields, name)}
+    changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
     variables = _asked_variables(fields, template)
     lost = [
         name

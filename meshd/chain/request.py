@@ -110,14 +110,20 @@ class Started:
     route: Route = ()
     routing: RouteUse | None = None
 
+    def report(self, reason: str, cached_tokens: int = 0) -> Finished:
+        """Return a report without timings, for an answer whose own is not there."""
+        hops = tuple(HopReport(hop.node_id, hop.layers, cached_tokens=cached_tokens) for hop in self.route)
+        return Finished(reason, hops, self.routing or RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0), cached_tokens)
 
-class Tokens(Struct, frozen=True):
+
+class Tokens(Struct, frozen=True, omit_defaults=True):
     """New tokens in order. An end token is included (the API leaves it out of text)."""
 
     choices: tuple[Choice, ...]
     prompt: tuple[
         Choice, ...
     ] = ()  # with ``score_prompt``: the prompt's tokens from the second on, with their logprobs
+    cached_tokens: int = 0  # as in `Finished`, which is lost if the entry dies
 
 
 @dataclass(frozen=True, slots=True)

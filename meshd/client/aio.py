@@ -98,8 +98,10 @@ class AsyncClient:
                 final = piece.final or final
         return final
 
-    async def chat(self, messages: MutableSequence[Message], said: Content, **body: Any) -> AsyncGenerator[Piece, None]:
-        """Send a user message and stream the answer.
+    async def chat(
+        self, messages: MutableSequence[Message], said: Content | None = None, **body: Any
+    ) -> AsyncGenerator[Piece, None]:
+        """Send a user message and stream the answer. Without one, the model answers what ``messages`` ends with: tool results.
 
         Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
         """

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from meshd.client.entries import Entries, NoEntry, NotMeshd, RequestFailed, document, failure, unreachable
 from meshd.client.shapes import event_misfit
-from meshd.errors import MeshdError, NotReady
+from meshd.errors import MeshdError, NotReady, UnsupportedParameter
 
 SILENCE_S: Final = 1.0  # on request, an entry sends four heartbeats a second
 CONNECT_S: Final = 3.0
@@ -32,6 +32,7 @@ FULL_S: Final = 1.0  # maximum back-off while all entries are full; slots free u
 _BEAT: Final = {"X-Mesh-Beat": "1"}
 _FULL: Final = 429
 _TOO_LATE: Final = 504
+_MESSAGE_PARTS: Final = ("reasoning_content", "tool_calls")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,8 @@ class Piece:
     """New text of a running answer. The last piece carries the whole answer object in ``final``.
 
     ``route`` names the computing nodes known when the entry accepted the request. ``entry`` is that entry's URL and ``session``
-    its id for the answer.
+    its id for the answer. With tools or a schema, ``reasoning`` comes apart from ``text``, and ``tool_calls`` has parts of calls
+    as in OpenAI's streams. The whole calls are in ``final``.
     """
 
     text: str = ""
@@ -48,6 +50,8 @@ class Piece:
     final: Mapping[str, Any] | None = None
     entry: str = ""
     session: str = ""
+    reasoning: str = ""
+    tool_calls: tuple[Mapping[str, Any], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,7 +215,7 @@ class Answer:
         self.listening = False
         if isinstance(problem, RequestFailed):
             problem.waited_s = now - self._heard
-            if problem.final:
+            if problem.final and not (self._several and _may_be_older(problem)):
                 self._failed = problem
                 return
         if len(self._progress.tokens) > self._before or self._worked(problem):
@@ -233,6 +237,9 @@ class Answer:
     def _go_elsewhere(self, problem: MeshdError, now: float) -> None:
         others = self._entries.after(self._at)
         left = [i for i in others if i not in self._tried]
+        if not left and (refusal := self._refusal()) is not None:
+            self._failed = refusal
+            return
         late = (ms := self._left_ms(now)) is not None and ms <= 0
         if late or (not left and now >= self._give_up):
             self._at, (told, at) = max(self._tried.items(), key=lambda tried: (_worth(tried[1][0]), tried[1][1]))
@@ -248,6 +255,11 @@ class Answer:
             self._racing = left
             self._todo.append(Race(tuple(self._entries.urls[i] for i in left), self._in_time(AWAKE_S, now)))
         self._at = left[0]
+
+    def _refusal(self) -> MeshdError | None:
+        """Return the refusal of a parameter if all reachable entries gave one. An entry that began the answer may come back."""
+        reached = [told for told, _ in self._tried.values() if _worth(told)]
+        return reached[0] if reached and all(map(_may_be_older, reached)) and not self._progress.begun else None
 
     def _all_full(self) -> bool:
         """Return whether all reachable entries are full. Many clients retrying 20 times a second would slow them down."""
@@ -265,7 +277,8 @@ class Answer:
             ids, text = tuple(event["tokens"]), event.get("text", "")
             progress.tokens += ids
             progress.text += text
-            return Piece(text, ids, progress.route, entry=self._url, session=progress.session)
+            reasoning, calls = event.get("reasoning_content", ""), tuple(event.get("tool_calls", ()))
+            return Piece(text, ids, progress.route, None, self._url, progress.session, reasoning, calls)
         progress.seed, progress.digest = event.get("seed"), event.get("digest")
         progress.session = str(event.get("id", ""))
         progress.route = tuple(hop["name"] for hop in event.get("route", ()))
@@ -294,6 +307,11 @@ def _event(data: str) -> tuple[Mapping[str, Any], str]:
     return ({} if wrong else event), wrong
 
 
+def _may_be_older(problem: MeshdError) -> bool:
+    """Return whether an entry refused a parameter, such as ``tools``, that one of a newer version may take."""
+    return isinstance(problem, RequestFailed) and problem.error.get("code") == UnsupportedParameter.code
+
+
 def _worth(problem: MeshdError) -> int:
     """Rank an error for reporting: about the room (2), entry not ready (1), entry unreachable or not meshd (0)."""
     if not isinstance(problem, RequestFailed) or isinstance(problem, NotMeshd):
@@ -311,18 +329,20 @@ Content = str | list[dict[str, Any]]
 class Turn:
     """A context manager that adds one chat turn to the caller's ``messages``, which may begin with a system message.
 
-    The question is appended at once and the answer on exit, even if stopped partway. If the request fails, or is stopped before
-    any text arrives, ``messages`` is restored.
+    The question, if there is one, is appended at once and the answer on exit, even if stopped partway. Only a finished answer
+    has tool calls. If the request fails, or is stopped before any text arrives, ``messages`` is restored.
     """
 
-    def __init__(self, messages: MutableSequence[Message], said: Content) -> None:
-        self._messages, self._heard, self._whole = messages, list[str](), False
-        self._at = len(messages)
-        messages.append({"role": "user", "content": said})
+    def __init__(self, messages: MutableSequence[Message], said: Content | None) -> None:
+        self._messages, self._heard = messages, list[str]()
+        self._final: Mapping[str, Any] | None = None
+        asked = [] if said is None else [{"role": "user", "content": said}]
+        self._question = slice(len(messages), len(messages) + len(asked))
+        messages.extend(asked)
 
     def heard(self, piece: Piece) -> None:
         self._heard.append(piece.text)
-        self._whole = self._whole or piece.final is not None
+        self._final = piece.final if piece.final is not None else self._final
 
     def __enter__(self) -> Turn:
         return self
@@ -332,7 +352,8 @@ class Turn:
     ) -> None:
         failed = kind is not None and issubclass(kind, Exception)  # others, like GeneratorExit, mean the caller stopped
         answer = "".join(self._heard)
-        if failed or not (answer or self._whole):
-            del self._messages[self._at : self._at + 1]
+        if failed or (not answer and self._final is None):
+            del self._messages[self._question]
         else:
-            self._messages.append({"role": "assistant", "content": answer})
+            parts = {name: part for name, part in (self._final or {}).items() if name in _MESSAGE_PARTS}
+            self._messages.append({"role": "assistant", "content": answer, **parts})

@@ -201,7 +201,22 @@ class ErrorBody(Struct):
     error: _Error
 
 
-class _StreamEvent(Struct):
+class _Function(Struct):
+    arguments: str
+
+
+class _Call(Struct):
+    function: _Function
+
+
+class _Parsed(Struct):
+    """What any event may have beside its text, if the request has tools or a schema."""
+
+    reasoning_content: str | UnsetType = UNSET
+    tool_calls: list[_Call] | UnsetType = UNSET
+
+
+class _StreamEvent(_Parsed):
     """Any stream event before the last."""
 
     error: _Error | UnsetType = UNSET
@@ -239,4 +254,6 @@ def misfit(found: Any, shape: Any) -> str:
 
 def event_misfit(event: Any) -> str:
     """Like `misfit`, for an event of a streamed answer."""
-    return misfit(event, FinalAnswer if isinstance(event, dict) and "finish_reason" in event else _StreamEvent)
+    if isinstance(event, dict) and "finish_reason" in event:
+        return misfit(event, FinalAnswer) or misfit(event, _Parsed)
+    return misfit(event, _StreamEvent)

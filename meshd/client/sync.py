@@ -96,8 +96,10 @@ class Client:
             final = piece.final or final
         return final
 
-    def chat(self, messages: MutableSequence[Message], said: Content, **body: Any) -> Generator[Piece, None, None]:
-        """Send a user message and stream the answer.
+    def chat(
+        self, messages: MutableSequence[Message], said: Content | None = None, **body: Any
+    ) -> Generator[Piece, None, None]:
+        """Send a user message and stream the answer. Without one, the model answers what ``messages`` ends with: tool results.
 
         Both are appended to ``messages``, even if the answer is partial. An error leaves ``messages`` unchanged.
         """

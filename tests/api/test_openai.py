@@ -213,12 +213,9 @@ OF_OTHER_SERVERS: dict[str, Any] = {
 """Each with a value that would change the answer."""
 
 NOT_ON_CHAIN: list[tuple[dict[str, Any], str]] = [
-    ({"tools": [{"type": "function", "function": {"name": "f"}}]}, "tools"),
+    ({"tools": [{"type": "function", "function": {"name": "f"}}]}, "tools"),  # with a raw prompt
     ({"n": 2}, "n"),
-    ({"response_format": {"type": "json_object"}}, "response_format"),
     ({"logit_bias": {"5": 1}}, "logit_bias"),
-    ({"structured_outputs": {"choice": ["a", "b"]}}, "structured_outputs"),
-    ({"guided_json": {"type": "object"}}, "guided_json"),
     ({"min_tokens": 4}, "min_tokens"),
 ]
 UNSUPPORTED: list[tuple[dict[str, Any], str]] = [

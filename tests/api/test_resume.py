@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import uuid
 from contextlib import aclosing
 from dataclasses import replace
 
@@ -10,13 +11,15 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.api import journal
+from meshd.api import forward, journal
 from meshd.api.app import App
+from meshd.api.budget import Budget
 from meshd.api.forward import RequestForwarder, take_over
 from meshd.api.message import Request
 from meshd.errors import LinkLost, MeshdError, NotReady, StageUnavailable
+from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import LayerRange
-from tests.api.dialects.entry import FUNCTION, HI, saying
+from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, saying
 from tests.api.rig import Rig
 from tests.api.test_forward import N3, ROOM, Client
 from tests.fakes import chain
@@ -24,6 +27,7 @@ from tests.fakes.chain import N1, N2
 from tests.fakes.links import FakeNet
 
 CALL = 'Wait.<tool_call>\n{"name": "weather", "arguments": {"city": "Köln"}}\n</tool_call>'
+THOUGHT = '<think>Hm ö</think>So<tool_call>{"name": "weather", "arguments": {"a": 1}}</tool_call>'
 CHAT = {"messages": HI, "tools": [FUNCTION], "stream_options": {"include_usage": True}}
 CASES = {
     "tool": ("/v1/chat/completions", CHAT, CALL),
@@ -32,6 +36,13 @@ CASES = {
     "length": ("/v1/completions", {"prompt": "hi", "stop": ["END"], "max_tokens": 4}, "a EN b"),
     "chain": ("/chain", {"prompt": "hi", "max_tokens": 20, "temperature": 1}, "Köln"),
     "ollama": ("/api/chat", {"messages": HI, "tools": [FUNCTION]}, CALL),
+    "reasoning": ("/v1/chat/completions", CHAT, THOUGHT),
+    "responses": ("/v1/responses", {"input": "hi", "tools": [{"type": "function", **FUNCTION["function"]}]}, THOUGHT),
+    "anthropic": (
+        "/v1/messages",
+        {"messages": HI, "max_tokens": 200, "tools": [{"name": "weather", "input_schema": SCHEMA}]},
+        THOUGHT,
+    ),
 }
 
 
@@ -84,24 +95,53 @@ def answer(path, body, first, second, cuts, *, older=None):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chain, "SESSION", chain.SESSION)  # each entry has its own
+        patch.setattr(uuid, "uuid4", lambda: uuid.UUID(int=7))  # a dialect's id
         return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def timeless(got):
     """Without the clock, and without the reports that an entry takes to its grave."""
-    got = re.sub(rb'"(created|created_at|\w+_duration|\w*cached\w*)":("[^"]*"|\d+)', b"", got)
+    got = re.sub(rb'"(created|\w+_at|\w+_duration)":("[^"]*"|\d+)', b"", got)
     return re.sub(rb'"route":\[.*', b"", got)
+
+
+def thinking(text):
+    rig = saying(text)
+    rig.text.template = TemplateFacts(thinks=True)
+    return rig
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_the_client_gets_the_undisturbed_stream_wherever_it_is_cut(case):
     path, body, text = CASES[case]
-    wanted, _ = answer(path, body, saying(text), saying(text), [])
-    assert b"error" not in wanted
+    wanted, _ = answer(path, body, thinking(text), thinking(text), [])
+    assert b'"error":{' not in wanted
+    assert b"<think>" not in wanted
     for cut in range(1, min(wanted.count(b"\n\n") or 8, 16)):
-        got, failure = answer(path, body, saying(text), saying(text), [cut])
+        got, failure = answer(path, body, thinking(text), thinking(text), [cut])
         assert (timeless(got), failure) == (timeless(wanted), None), cut
         assert len(set(re.findall(rb'"created":\d+', got))) <= 1
+
+
+def test_a_report_that_died_with_its_entry_still_has_the_route_and_the_cached_tokens():
+    second = saying("abc")
+    got, _ = answer("/chain", {"prompt": "hi", "max_tokens": 3}, saying("abc"), second, [4])
+    report = json.loads(got.split(b"data: ")[-1])
+    assert [hop["layers"] for hop in report["route"]] == [[0, 15], [15, 30]]
+    assert (report["text"], report["routing"]["mode"]) == ("abc", "exploit")
+    assert report["usage"]["prompt_tokens_details"]["cached_tokens"] == 2
+    assert not second.chain.requests
+
+
+def test_journals_share_one_budget_and_one_that_finds_no_room_frees_its_own():
+    budget = Budget(100, "journals")
+    with budget.share() as one, budget.share() as two:
+        first, second = journal.JournalKeeper(one), journal.JournalKeeper(two)
+        for keeper in (first, second, second, first, second):
+            keeper.add(b"part", b"n" * 40)
+        assert (first.gap, len(first.journal().notes), budget.used) == ("", 2, 80)
+        assert "other streams" in second.gap
+    assert budget.used == 0
 
 
 def test_the_next_entry_goes_on_from_the_same_ids_with_the_same_seed():
@@ -114,11 +154,13 @@ def test_the_next_entry_goes_on_from_the_same_ids_with_the_same_seed():
     assert len({each.sampling.seed for each in requests}) == 1
 
 
-@pytest.mark.parametrize("why", ["first is older", "next is older", "too long", "other words"])
+@pytest.mark.parametrize("why", ["first is older", "next is older", "too long", "no memory", "other words"])
 def test_a_stream_that_cannot_be_continued_fails_and_repeats_nothing(why, monkeypatch):
     second = saying("a quiet night")
     if why == "too long":
         monkeypatch.setattr(journal, "MAX_NOTES_BYTES", 10)
+    if why == "no memory":
+        monkeypatch.setattr(forward, "ALL_NOTES_BYTES", 10)
     if why == "other words":
         monkeypatch.setattr(second.text, "decode", lambda *_, **__: trio.to_thread.run_sync(lambda: "?"))
     older = {"first is older": N2, "next is older": N3}.get(why)

@@ -110,7 +110,7 @@ class _Events:
             self.at += 1
             if token in request.eos_ids:
                 self.reason = "stop"
-        return Tokens(tuple(choices)) if choices else None
+        return Tokens(tuple(choices), cached_tokens=2) if choices else None
 
     def _choice(self, token: int) -> Choice:
         wanted = self.request.sampling.logprobs

@@ -1,0 +1,46 @@
+"""An assistant's message while it is written: its content, reasoning and tool calls, in OpenAI's shapes. Pure."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshd.inference.text.tool_parser import CallDelta, MessageDelta, MessageParser, joined
+
+
+class AssistantMessage:
+    """Parses an answer's text and keeps what was said. ``answer_id`` makes the ids of its calls unique."""
+
+    def __init__(self, parser: MessageParser, answer_id: str) -> None:
+        self._parser = parser
+        self._answer_id = answer_id
+        self._said: list[MessageDelta] = []
+
+    def push(self, text: str, *, last: bool = False) -> MessageDelta:
+        """See `MessageParser.push`."""
+        self._said.append(self._parser.push(text, last=last))
+        return self._said[-1]
+
+    def finish_reason(self, reason: str) -> str:
+        """``tool_calls`` for an answer that stopped after calls, else ``reason``."""
+        return "tool_calls" if self._parser.calls and reason == "stop" else reason
+
+    def delta_json(self, said: MessageDelta) -> dict[str, Any]:
+        """A piece of a stream. Empty parts are left out."""
+        return _parts(said, [{"index": call.index, **self._call(call)} for call in said.calls])
+
+    def json(self) -> dict[str, Any]:
+        """All that was said, as a chat's message."""
+        said = joined(self._said)
+        empty = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
+        return empty | _parts(said, [self._call(call) for call in said.calls])
+
+    def _call(self, call: CallDelta) -> dict[str, Any]:
+        if not call.name:
+            return {"function": {"arguments": call.arguments}}
+        function = {"name": call.name, "arguments": call.arguments}
+        return {"id": f"call_{self._answer_id[:22]}{call.index:02}", "type": "function", "function": function}
+
+
+def _parts(said: MessageDelta, calls: list[dict[str, Any]]) -> dict[str, Any]:
+    parts = {"content": said.content, "reasoning_content": said.reasoning, "tool_calls": calls}
+    return {name: part for name, part in parts.items() if part}
