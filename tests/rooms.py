@@ -118,6 +118,20 @@ def halves_and_whole(room: LocalRoom) -> None:
     room.wait(nodes=3, replicas=2, timeout_s=3 * PATIENCE_S)
 
 
+HIDING = """
+from importlib.machinery import PathFinder
+find = PathFinder.find_spec
+PathFinder.find_spec = lambda name, *more: None if name.partition(".")[0] in {hidden!r} else find(name, *more)
+"""
+
+
+def without(folder: Path, *packages: str) -> str:
+    """A folder for PYTHONPATH in whose processes these packages are not installed."""
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(HIDING.format(hidden=packages))
+    return str(folder)
+
+
 def daemon(*flags: str, home: Path, timeout_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
     """Start a daemon that is expected to end by itself."""
     return meshd("start", "--state-dir", str(home), "--no-mdns", *flags, timeout_s=timeout_s)

@@ -24,7 +24,7 @@ from tests.models.hub_server import Hub
 from tests.models.test_hub_gguf import met
 from tests.models.tiny_gguf import TOKENS as VOCABULARY
 from tests.models.tiny_gguf import tiny_gguf, whole_logits
-from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole
+from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole, without
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -155,20 +155,6 @@ def test_layers_that_no_neighbour_has_come_from_the_hub(
             assert held.qspec.is_file()
     assert answer["tokens"] == undisturbed(source, [9, 8, 7], 8)
     assert (model["model"], model["format"], model["quantization"]) == ("org/name:Q8_0", "gguf", "Q8_0")
-
-
-HIDING = """
-from importlib.machinery import PathFinder
-find = PathFinder.find_spec
-PathFinder.find_spec = lambda name, *more: None if name.partition(".")[0] in {hidden!r} else find(name, *more)
-"""
-
-
-def without(folder: Path, *packages: str) -> str:
-    """A folder for PYTHONPATH in whose processes these packages are not installed."""
-    folder.mkdir()
-    (folder / "sitecustomize.py").write_text(HIDING.format(hidden=packages))
-    return str(folder)
 
 
 def test_devices_without_one_of_the_engines(source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.cli.local_room import LocalRoom
 from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import tiny_gguf
+from tests.room.test_resume import entry, filled, passing_on
 from tests.rooms import PATIENCE_S, meshd, streamed
 from tests.vision.tiny import KINDS, bomb, library_answer, noise, part, saved, tiny_projector
 
@@ -91,6 +92,18 @@ def test_a_photo_of_48_megapixels_is_answered_by_way_of_another_node(room):
     )
     assert answer.status_code == 200, answer.text
     assert answer.json()["prompt_eval_count"] > 100
+
+
+@pytest.mark.soak
+def test_a_forwarded_answer_about_a_picture_goes_on_at_another_entry(files, room):
+    with LocalRoom("tiny", store=files[0].parent / "state" / "models", common=["--threads", "1"]) as pair:
+        passing_on(filled(pair, ["0..8"] * 2, "--capacity-mb", "600"))
+        ask = {"prompt": None, "messages": [question(7)], "max_tokens": 150, "temperature": 1.0, "seed": 5}
+        with pair.client("e0") as client:
+            calm = streamed(client, **ask)
+            seen = streamed(client, strike=lambda _: pair.kill(entry(pair)), hops=(0,), after=2, **ask)
+    assert seen.struck
+    assert (seen.tokens, seen.text) == (calm.tokens, calm.text)
 
 
 def test_deaths_change_no_token_and_encode_nothing(room):
