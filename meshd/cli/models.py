@@ -6,7 +6,7 @@ import json
 import logging
 import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -85,7 +85,8 @@ def pull(
         variant = Variant.of(stored_as, chat_template, mmproj)
         if variant is not None and layers is not None:
             raise UsageError("--name, --chat-template and --mmproj need the whole model, so leave out --layers")
-        model = fetch(name, store, layers, variant=variant, quantize=quantize)
+        room = _room_digests(state_dir(state)) if is_short_name(name) else None
+        model = fetch(name, store, layers, variant=variant, quantize=quantize, room=room)
     except MeshdError as error:
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
@@ -144,12 +145,22 @@ def remove(
             )
 
 
-def _listed_at(state: Path) -> list[str]:
+def _listed_at(state: Path) -> dict[str, str]:
+    """The digests on the room's list by name, as this device last heard it."""
     from meshd.room_list import service as room_list
 
     with suppress(StateError):  # the node takes the list from the others
-        return [record.model.name for record in room_list.read(state).records if record.listed]
-    return []
+        return {record.model.name: record.model.digest for record in room_list.read(state).records if record.listed}
+    return {}
+
+
+def _room_digests(state: Path) -> dict[str, str]:
+    """The digests of the room's models by name. Without a running node, only the room's list is known."""
+    with suppress(MeshdError):
+        if (node := background.find(state)) is not None:
+            with node.client() as room:
+                return {each.get("full_name", each["id"]): each["digest"] for each in room.get("/v1/models")["data"]}
+    return _listed_at(state)
 
 
 def _server_of(model: StoredModel, state: Path) -> str | None:
@@ -184,6 +195,7 @@ def fetch(
     reuse: bool = False,
     variant: Variant | None = None,
     quantize: str | None = None,
+    room: Mapping[str, str] | None = None,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr."""
     from meshd.inference.text.trial import try_chat
@@ -218,6 +230,7 @@ def fetch(
             variant=variant,
             try_out=try_out,
             quantize=quantize,
+            room=room,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
