@@ -8,6 +8,7 @@ import sys
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -16,7 +17,7 @@ from meshd.cli import own_node
 from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
 from meshd.cli.failure import tell
-from meshd.cli.pictures import with_pictures
+from meshd.cli.pictures import sees, with_pictures
 from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
 from meshd.client.answer import Content, Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
@@ -75,15 +76,14 @@ def ask(
     if raw and system:
         raise UsageError("--system is a message of the chat template, which --raw leaves out")
     body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
-    if raw:
-        body["prompt"] = text
-    else:
-        body["messages"] = [
-            *opening(system),
-            {"role": "user", "content": text if prompt == "-" else with_pictures(text)},
-        ]
+    start = opening(system)
     room, first = _connect(url)
     with room:
+        if raw:
+            body["prompt"] = text
+        else:
+            content = text if prompt == "-" else with_pictures(text, partial(sees, room, model or first))
+            body["messages"] = [*start, {"role": "user", "content": content}]
         final = _print_stream(room.stream(**body, model=model or first))
     if show_route and final is not None:
         typer.echo(route_line(final), err=True)
@@ -134,7 +134,7 @@ def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *,
             elif _COMMAND.fullmatch(said):
                 typer.echo(talk.obey(said) or _help_for(said), err=True)
             elif said:
-                asked = with_pictures(said)
+                asked = with_pictures(said, partial(sees, room, talk.body.get("model")))
                 reply(room, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
         except KeyboardInterrupt:
             typer.echo(" [stopped]")

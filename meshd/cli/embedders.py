@@ -23,14 +23,14 @@ def tasks_in(room: Client) -> dict[str, str]:
     return {name: model["task"] for model in models for name in (model["id"], *model.get("aliases", ()))}
 
 
-def use(room: Client, url: str, name: str, task: str, text: object) -> None:
+def use(room: Client, url: str, name: str, task: str, text: str) -> None:
     """Print the vector of ``text``, as Ollama does. Without one, say how apps use the model."""
     does, path, body = _EXAMPLES[task]
     example = f"curl {url}{path} -H 'Content-Type: application/json' -d '{json.dumps({'model': name, **body})}'"
-    if text and isinstance(text, str) and task == "embedding":
+    if text and task == "embedding":
         typer.echo(json.dumps(room.embed([text], model=name)[0]))
     elif text:
-        raise UsageError(f"{name} {does} and takes no question or picture: {example}")
+        raise UsageError(f"{name} {does} and takes no question: {example}")
     else:
         typer.echo(f"{name} is ready. It {does}, and does not chat. Apps use it like this:\n  {example}", err=True)
         if task == "embedding":

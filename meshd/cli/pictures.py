@@ -5,11 +5,13 @@ from __future__ import annotations
 import base64
 import mimetypes
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 import typer
 
+from meshd.client import Client, RequestFailed
 from meshd.client.answer import Content
 from meshd.errors import UsageError
 from meshd.inference.pictures import MAX_FILE_BYTES
@@ -20,10 +22,19 @@ _MEANT_AS_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
 _LONGEST_PATH: Final = 1024
 
 
-def with_pictures(text: str, before: str = "") -> Content:
+def sees(room: Client, model: str | None) -> bool:
+    """Whether a model takes pictures; None is the node's first. Raises NoEntry."""
+    try:
+        return "vision" in room.post("/api/show", {"model": model or room.get("/mesh/hive")["model"]})["capabilities"]
+    except RequestFailed:  # the model is not there yet, and the answer to the question will tell
+        return True
+
+
+def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
     """A message's content: the picture files that ``text`` names, then ``before`` and the rest of the text.
 
-    ``before`` is what was piped in. It may come from anywhere, so no file is read for it. Raises UsageError.
+    ``before`` is what was piped in. It may come from anywhere, so no file is read for it. For a model that does not see,
+    the names stay in the text. Raises UsageError.
     """
     paths, rest, at = list[Path](), "", 0
     for ending in _ENDING.finditer(text):
@@ -35,6 +46,9 @@ def with_pictures(text: str, before: str = "") -> Content:
             at = ending.end() + quoted
         elif meant := _MEANT_AS_PATH.search(text, at, ending.end()):
             typer.echo(f"[there is no file {meant[1]}, so the model gets only its name]", err=True)
+    if paths and not model_sees():
+        typer.echo(f"[this model reads only text, so it gets only the name of {', '.join(map(str, paths))}]", err=True)
+        paths = []
     said = "\n\n".join(filter(None, [before, (rest + text[at:]).strip() if paths else text]))
     return [*map(_part, paths), {"type": "text", "text": said}] if paths else said
 

@@ -47,9 +47,8 @@ from meshd.cli.install import add_engine
 from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
 from meshd.cli.loading import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
-from meshd.cli.pictures import with_pictures
+from meshd.cli.pictures import sees, with_pictures
 from meshd.client import Client, NoEntry
-from meshd.client.answer import Content
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
@@ -57,7 +56,7 @@ from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import ascii_name, find_model, without_host
+from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.typed_names import label, note_typed
 from meshd.vocabulary import MB, is_model_name, stored_name
 
@@ -90,7 +89,8 @@ def run(
     It puts the model on the room's list, so all devices share its layers. It downloads the model and starts this device's
     node if need be. The node stays in the background until `meshd stop`.
     One argument with a space is a question for the room's model."""
-    name, asked = _arguments(model, question or [])
+    name, piped, said = _arguments(model, question or [])
+    asked = bool(piped or said)
     if as_json and (name is not None or asked):
         raise UsageError("--json lists the offers of `meshd run` alone; POST /chain gives an answer as JSON")
     messages = ask.opening(system)
@@ -112,7 +112,7 @@ def run(
             folder = state_dir(state)
             room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
         if task := embedders.tasks_in(room).get(name):
-            embedders.use(room, launch.url, shown, task, asked)
+            embedders.use(room, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])))
             return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
@@ -124,7 +124,8 @@ def run(
             "temperature": usual if temperature is None else temperature,
         }
         if asked:
-            ask.reply(room, messages, asked, body, show_route=show_route)
+            content = with_pictures(said, partial(sees, room, name), before=piped)
+            ask.reply(room, messages, content, body, show_route=show_route)
         elif _at_terminal():
             _note(f"{shown} is ready. /help lists the commands, Ctrl-D ends the chat")
             ask.converse(room, messages, body, show_route=show_route)
@@ -140,8 +141,8 @@ def _at_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, Content]:
-    """The model, if one is named, and the question, with what is piped in before it."""
+def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str, str]:
+    """The model, if one is named, what is piped in, and the question."""
     if model is not None:
         model = user_text.unquoted(text_of(model, "MODEL").strip())
         if not words and (model == "-" or (len(model.split()) > 1 and not _is_path(model))):
@@ -151,10 +152,10 @@ def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, Con
     question = text_of(" ".join(word for word in words if word != "-" or len(words) > 1), "QUESTION")
     expected = list(words) == ["-"]
     piped = expected or (sys.stdin is not None and not _at_terminal() and ((model and not words) or _has_input()))
-    text = with_pictures(question, before=stdin_text().strip() if piped else "")
+    text = stdin_text().strip() if piped else ""
     if expected and not text:
         raise UsageError("standard input is empty: there is nothing to answer")
-    return model, text
+    return model, text, question
 
 
 def _is_path(text: str) -> bool:
@@ -340,7 +341,8 @@ class Launch:
         model = self._store.find(self._store.name_of(base)) if named else None
         if model and suffix and listed(base) and model.spec.dtype not in SAFETENSORS:
             model = None  # a dtype selects the checkpoint of a short name
-        if model is None and named and (name := self._pulled_elsewhere(base + suffix)):
+        yields = model is None or is_imported(model.name)  # another program's file gives way to the room's model
+        if yields and named and (name := self._pulled_elsewhere(base + suffix)) and not (model and model.name == name):
             return name, ""
         pulled = model is None
         if model is None:
