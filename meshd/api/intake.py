@@ -2,21 +2,24 @@
 
 `fields` bounds what one body can cost. This module bounds what they cost together. Large bodies are read one at a time, with a
 pause before each in which tokens flow, and tenants take turns. What a body occupies once it is parsed counts against a budget.
-A thread would not help: the parser holds the interpreter's lock.
+A thread would not help: the parser holds the interpreter's lock. So the megabytes of a photo go round the parser, a piece at
+a time.
 """
 
 from __future__ import annotations
 
 import math
+import secrets
+import string
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import trio
 
 from meshd.api.budget import Budget
-from meshd.api.fields import parsed_bytes
+from meshd.api.fields import Fields, parsed_bytes, read_json
 from meshd.api.message import Request
 from meshd.vocabulary import MB
 
@@ -25,6 +28,9 @@ _SMALL_BYTES: Final = 8 * 1024  # read in under a millisecond, whatever they hol
 _PAUSE_S_PER_MB: Final = 0.1
 _USUAL_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 1.0
+_PIECE_BYTES: Final = 256 * 1024  # looked at in under a millisecond
+_ESCAPE_BYTES: Final = 6  # of the longest escape in JSON, which may reach into a piece from the one before it
+_BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_".encode()
 
 
 class Intake:
@@ -50,9 +56,50 @@ class Intake:
             busy_s = trio.current_time() - self._released_at if self._released_at > came else 0.0
             await trio.sleep(min(busy_s, _LONGEST_PAUSE_S))
             try:
-                memory = parsed_bytes(request.body)
+                rest, _ = await _without_base64(request.body, b"")
+                memory = parsed_bytes(rest) + 2 * (size - len(rest))
                 await trio.sleep(pause_s)
             finally:
                 self._released_at = trio.current_time()
         with self._parsed.share(request.tenant, memory):
             yield
+
+
+async def read_body(body: bytes) -> Fields:
+    """`read_json` for a body that may hold pictures. Raises CallerError."""
+    word = f"base64{secrets.token_hex(8)}"
+    rest, runs = await _without_base64(body, word.encode())
+    fields, texts = read_json(rest), []
+    if not runs:
+        return fields
+    for run in runs:
+        texts.append(str(run, "ascii"))
+        await trio.lowlevel.checkpoint()
+
+    def restored(value: Any) -> Any:
+        if isinstance(value, str) and word in value:
+            first, *others = value.split(word)
+            return "".join([first, *(part for other in others for part in (texts[int(other[:8])], other[8:]))])
+        if isinstance(value, dict):
+            return {restored(key): restored(item) for key, item in value.items()}
+        return list(map(restored, value)) if isinstance(value, list) else value
+
+    return Fields(restored(fields.document))
+
+
+async def _without_base64(body: bytes, word: bytes) -> tuple[bytes, list[memoryview]]:
+    """The body in which ``word`` and a number of eight digits stand for each piece that is all base64, and those pieces.
+
+    In valid JSON such a piece lies within one string. Anywhere else, the word is as wrong as the piece.
+    """
+    if len(body) <= 2 * _PIECE_BYTES or b"\0" in body[:4]:  # the second is UTF-16 or UTF-32
+        return body, []
+    rest, runs, view = [], list[memoryview](), memoryview(body)
+    for at in range(0, len(body), _PIECE_BYTES):
+        piece = body[at : at + _PIECE_BYTES]
+        if len(piece) == _PIECE_BYTES and not piece.translate(None, _BASE64):
+            piece = b"%b%b%08d" % (piece[:_ESCAPE_BYTES], word, len(runs))
+            runs.append(view[at + _ESCAPE_BYTES : at + _PIECE_BYTES])
+        rest.append(piece)
+        await trio.lowlevel.checkpoint()
+    return b"".join(rest), runs

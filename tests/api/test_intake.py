@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from meshd.api.fields import MAX_BRACKETS, MAX_COMMAS, read_json
-from meshd.api.intake import Intake
+from meshd.api.intake import Intake, read_body
 from meshd.api.message import Request
 from meshd.errors import Busy, CallerError
 from tests.api.rig import Rig, client
@@ -39,6 +39,21 @@ def test_what_people_really_send_is_read():
     code = json.dumps({"a": [1, 2], "b": {"c": "d"}}) * 10_000
     document = {"prompt": list(range(262_144)), "code": code, "pi": "3" * 5000, "seed": 2**63 - 1}
     assert read_json(json.dumps(document).encode()).document == document
+
+
+@pytest.mark.parametrize("shift", range(-7, 2))
+def test_the_base64_of_photos_reads_the_same_and_does_not_pass_the_parser(shift, monkeypatch):
+    parsed, photo = [], "QUJD+/09" * 200_000
+    monkeypatch.setattr(json, "loads", lambda text, loads=json.loads, **how: parsed.append(text) or loads(text, **how))
+    document = {"a": "x" * ((256 << 10) - 7 + shift) + "é" + photo, "b": [{photo: f"data:,{photo}\n{photo}"}, 1.5]}
+    body = json.dumps(document).encode()
+    assert trio.run(read_body, body).document == document
+    assert len(parsed[0]) < len(body) / 4
+
+
+def test_a_long_word_outside_a_string_is_no_json():
+    with pytest.raises(CallerError):
+        trio.run(read_body, b'{"a": %b}' % (b"1" * (1 << 20)))
 
 
 def test_every_dialect_refuses_too_many_values():
