@@ -29,7 +29,7 @@ from meshd.api.dialects.request import Translation
 from meshd.api.embeddings import EmbeddingRoutes, require_task
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right, stranger
-from meshd.api.intake import Intake
+from meshd.api.intake import Intake, read_body
 from meshd.api.message import (
     Handler,
     HeadedWriter,
@@ -41,7 +41,7 @@ from meshd.api.message import (
     json_response,
     with_headers,
 )
-from meshd.api.model_cards import ModelCard, with_known
+from meshd.api.model_cards import ModelCard, under_both_names, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
@@ -202,7 +202,7 @@ class App:
         def recheck() -> None:
             self.guards.access.confirm(caller, head, route.needs)
 
-        with_pictures = path in _CHATS and any(map(sees, self._node.models()))
+        with_pictures = path in _CHATS and self._room_sees()
         return RequestPlan(
             PICTURE_BODY_BYTES if with_pictures else route.body_bytes,
             answer,
@@ -211,6 +211,13 @@ class App:
             tenant=caller.tenant if route.needs or caller.keyed else stranger(head),
             recheck=recheck if caller.keyed else None,
         )
+
+    def _room_sees(self) -> bool:
+        """Whether any model takes pictures, be it on another node or not loaded. A body does not name its model in advance."""
+        models = self._node.models()
+        offers = (offer for member in models[0].directory().members.values() for offer in member.advert.offers)
+        offered = any(map(sees, models)) or any(offer.projector for offer in offers)
+        return offered or (self._on_demand is not None and self._on_demand.sees())
 
     async def _run(self, route: Route, request: Request, writer: Writer) -> Response | None:
         async with self._intake.admitted(request) if route.body_bytes is None else nullcontext():
@@ -265,7 +272,7 @@ class App:
         """
 
         async def handler(request: Request, writer: Writer) -> Response | None:
-            fields = read_json(request.body)
+            fields = await read_body(request.body)
             model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
             if not model and task is not None and (model := await self._default_for(task)):
                 fields = fields.replaced({"model": model})
@@ -416,7 +423,7 @@ class App:
         """Return a dialect's handler. ``read`` returns a finished document if there is nothing to generate."""
 
         async def handler(request: Request, writer: Writer) -> Response | None:
-            fields = read_json(request.body)
+            fields = await read_body(request.body)
             model = fields.text("model") or await self._default_for("") or next(iter(self._names()), "")
             keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
@@ -448,7 +455,7 @@ class App:
         return await self._run(self._find(request), request, writer)
 
     async def _ollama_tags(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.tag() for card in await self._cards()]})
+        return json_response({"models": [card.tag() for card in under_both_names(await self._cards())]})
 
     async def _ollama_ps(self, _request: Request, _writer: Writer) -> Response:
         return json_response(
@@ -560,7 +567,7 @@ class App:
         return json_response(self._node.routing(self._meant(request.query.get("model", "")) or None))
 
     async def _models(self, _request: Request, _writer: Writer) -> Response:
-        cards = await self._cards()
+        cards = under_both_names(await self._cards())
         listed = models_json([card.hive for card in cards])
         models = [model | card.v1_fields() for model, card in zip(listed["data"], cards, strict=True)]
         return json_response(listed | {"data": models, "has_more": False})
@@ -570,6 +577,7 @@ class App:
         if not is_model_name(name):
             raise ModelNotFound(f"{name[:200]!r} is not a model's name", param="model")
         card = await self._card(name)
+        card = replace(card, typed="") if name == card.hive.model else card
         return json_response(models_json([card.hive])["data"][0] | card.v1_fields())
 
     def _view(self, digest: str) -> views.View:

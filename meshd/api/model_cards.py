@@ -96,7 +96,7 @@ class ModelCard:
         abilities = {
             "tools": not self.template.fault,
             "thinking": self.template.thinks,
-            "vision": self.sees or bool(self.known and self.known.sees),
+            "vision": self.sees or self.hive.sees or bool(self.known and self.known.sees),
         }
         return {
             **dict.fromkeys(("modelfile", "parameters", "template"), ""),
@@ -118,6 +118,11 @@ class ModelCard:
             "parameter_size": "",
             "quantization_level": self.quantisation or quantisation_in(self.hive.model) or dtype.upper(),
         }
+
+
+def under_both_names(cards: Sequence[ModelCard]) -> list[ModelCard]:
+    """The cards, and behind them again those with a typed name, under the full name that an app may look for."""
+    return [*cards, *(replace(card, typed="") for card in cards if card.name != card.hive.model)]
 
 
 def with_known(served: Sequence[ModelCard], known: Sequence[KnownModel], created: int) -> list[ModelCard]:

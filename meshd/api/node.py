@@ -118,6 +118,10 @@ class OnDemand(Protocol):
 
     async def known(self) -> Sequence[KnownModel]: ...
 
+    def sees(self) -> bool:
+        """Whether one of them takes pictures."""
+        ...
+
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
         """What apps are shown for each of the room's names: the short name that a user typed for it, else itself."""
         ...

@@ -100,6 +100,7 @@ class Hive:
     idle: bool = False  # unloaded on purpose; a request loads it
     on_demand: bool = False  # some node may load it for a request
     task: str = ""  # see `Offer.task`
+    sees: bool = False  # a node encodes pictures for it
 
     @property
     def whole(self) -> bool:
@@ -138,7 +139,8 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
     movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
     idle = bool(gaps) and any(each.idle for each in movable)
     task = max((member.advert.offer.task for member in serving), default="")
-    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task)
+    sees = any(member.advert.offer.projector for member in serving)
+    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task, sees)
 
 
 def room_digest(directory: Directory, spec: ModelSpec | None) -> str:

@@ -60,6 +60,9 @@ class RoomModels:
         known = [each for name, each in self._editor.known().items() if name in listed or name not in offered]
         return [structs.replace(each, context=self._expected_context(each)) for each in known]
 
+    def sees(self) -> bool:
+        return any(each.sees for each in self._editor.known().values())
+
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
         """See `OnDemand.shown_names`. A name stays when the device on which it was typed has gone."""
         for _, report in reversed(self._room.reports()):  # this node's own word comes last

@@ -55,8 +55,10 @@ def test_apps_see_the_typed_name_at_every_node(tmp_path, monkeypatch, capsys):
             with background.start(Path("two"), flags).client() as two:
                 until(lambda: "llama3.2" in shown(two), "the typed name at the other node")
                 for node in (one, two):
-                    assert "llama3.2" in [model["name"] for model in node.get("/api/tags")["models"]]
-                    assert node.get(f"/v1/models/{LONG}")["aliases"] == [LONG]
+                    for names in (shown(node), [model["name"] for model in node.get("/api/tags")["models"]]):
+                        assert names.index("llama3.2") < names.index(LONG)
+                    assert node.get("/v1/models/llama3.2")["aliases"] == [LONG]
+                    assert node.get(f"/v1/models/{LONG}")["id"] == LONG
                     for name in ("llama3.2", "llama3.2:3b", LONG):
                         body = {"model": name, "prompt": "a", "max_tokens": 1}
                         assert node.post("/v1/completions", body)["model"] == name
@@ -64,7 +66,7 @@ def test_apps_see_the_typed_name_at_every_node(tmp_path, monkeypatch, capsys):
                 facts = json.loads(capsys.readouterr().out)
                 assert (facts["source"], facts["full_name"], facts["size_mb"] > 0) == ("the room", LONG, True)
                 assert run(["run", LONG]) == 0
-                until(lambda: LONG in shown(one) and LONG in shown(two), "the long name at both")
+                until(lambda: "llama3.2" not in shown(one) + shown(two), "only the long name at both")
     finally:
         for name in ("one", "two"):
             background.stop(tmp_path / name)

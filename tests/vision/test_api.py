@@ -7,11 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from meshd.api.message import Response
 from meshd.errors import CallerError
 from meshd.inference.pictures import FIRST_PICTURE_ID, Picture, PictureLayout, PictureSpan
 from tests.api.dialects.test_conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, result
-from tests.api.rig import SPEC, Rig, client
-from tests.fakes.chain import FakeChain
+from tests.api.rig import SPEC, TWO, Rig, client, member
+from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS, ByteText
 
 HI, SO = {"role": "user", "content": "Hi"}, {"role": "assistant", "content": "So."}
@@ -151,3 +152,18 @@ def test_only_a_model_that_sees_says_so_and_takes_the_body_of_a_large_photo(sees
     assert ("vision" in asked("/api/show", {}, rig)[0].json()["capabilities"]) == sees
     photo = linked(base64.b64encode(b"bad" + bytes(7 << 20)).decode())
     assert asked(CHAT, {"messages": [user(photo)]}, rig)[0].status_code == (400 if sees else 413)
+
+
+def test_a_node_takes_a_large_photo_for_a_model_that_only_another_node_serves():
+    passed = []
+
+    async def pass_on(request, _writer, **_how):
+        passed.append(request.body)
+        return Response(200, b"{}")
+
+    other = member(N2, "n2", (0, 30), digest="d2", model="eyes", projector="ab")
+    rig = replace(seeing(), vision=None, directory=TWO.replace([TWO.get(N1), other]), pass_on=pass_on)
+    assert "vision" in asked("/api/show", {"model": "eyes"}, rig)[0].json()["capabilities"]
+    photo = linked(base64.b64encode(bytes(7 << 20)).decode())
+    assert asked(CHAT, {"model": "eyes", "messages": [user(photo)]}, rig)[0].status_code == 200
+    assert len(passed[0]) > 9 << 20
