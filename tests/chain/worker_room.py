@@ -1,4 +1,4 @@
-"""Two real workers in a chain of real services over links in memory, on the real clock."""
+"""Real workers in a chain of real services over links in memory, on the real clock."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 
+from meshd import system
 from meshd.chain.drafts import Drafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
@@ -42,7 +43,8 @@ class WorkerRoom:
         self._spec = spec
         self._nursery = nursery
         self._planner = FakePlanner()
-        self._nodes = [NodeId(f"{number:032x}") for number in range(1, len(engines) + 1)]
+        self._scopes: dict[NodeId, trio.CancelScope] = {}
+        self.nodes = [NodeId(f"{number:032x}") for number in range(1, len(engines) + 1)]
         adverts = [
             Advert(
                 node_id=node,
@@ -61,14 +63,14 @@ class WorkerRoom:
                     ),
                 ),
             )
-            for node, engine in zip(self._nodes, engines, strict=True)
+            for node, engine in zip(self.nodes, engines, strict=True)
         ]
         members = [Member(advert, state=NodeStatus.ALIVE, admitted=True) for advert in adverts]
-        self._directory = Directory(self._nodes[0]).replace(members)
+        self._directory = Directory(self.nodes[0]).replace(members)
         self._services: list[ChainService] = []
 
     async def start(self) -> None:
-        for node, engine in zip(self._nodes, self.engines, strict=True):
+        for node, engine in zip(self.nodes, self.engines, strict=True):
             links = self.net.join(node)
             service = ChainService(
                 FakeRoster(node, lambda: self._directory),
@@ -80,22 +82,32 @@ class WorkerRoom:
                 drafts=[self._new_drafts],
             )
             self._services.append(service)
-            await self._nursery.start(service.run)
-            self._nursery.start_soon(self._serve, service, links)
+            await self._nursery.start(self._live, node, service, links)
 
     def _new_drafts(self, request: GenerationRequest, _wake) -> Drafts | None:
         return self.drafts(request) if self.drafts else None
 
-    async def _serve(self, service: ChainService, links: FakeLinks) -> None:
-        async for source, first, stream in links.inbound():
-            self._nursery.start_soon(service.handle, source, first, stream)
+    async def _live(self, node: NodeId, service: ChainService, links: FakeLinks, *, task_status) -> None:
+        async with trio.open_nursery() as nursery:
+            self._scopes[node] = nursery.cancel_scope
+            await nursery.start(service.run)
+            task_status.started()
+            async for source, first, stream in links.inbound():
+                nursery.start_soon(service.handle, source, first, stream)
 
-    async def ask(self, request: GenerationRequest) -> Answered:
+    def kill(self, node: NodeId) -> None:
+        """End a node and its worker. The directory still lists it, as it does for a while."""
+        system.kill(self.engines[self.nodes.index(node)].pid)
+        self.net.kill(node)
+        self._scopes[node].cancel()
+
+    async def ask(self, request: GenerationRequest, on_tokens=lambda _count: None) -> Answered:
         choices: list[Choice] = []
         async with self._services[0].generate(request) as events:
             async for event in events:
                 if isinstance(event, Tokens):
                     choices += event.choices
+                    on_tokens(len(choices))
                 elif isinstance(event, Finished):
                     return Answered(choices, event)
         raise AssertionError("no report")

@@ -2,12 +2,26 @@
 
 from __future__ import annotations
 
+from functools import partial
+from random import Random
+
 import pytest
+import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.cli.local_room import LocalRoom  # after the check for the extra
+from meshd.admission.self_check import ProvingLoader  # after the check for the extra
+from meshd.admission.service import recorded_model
+from meshd.chain.request import GenerationRequest
+from meshd.cli.local_room import LocalRoom
+from meshd.inference.engine import Sampling
+from meshd.inference.llama_engine.__main__ import INEXACT
+from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.inference.worker.record_qspec import record
+from meshd.models.pull import pull
 from meshd.models.store import ModelStore
+from meshd.vocabulary import LayerRange
+from tests.chain.worker_room import WorkerRoom
 from tests.docs.architectures import documented, verdict_of
 from tests.inference.llama.exactness import assert_exact
 from tests.inference.tokenizers_on_disk import CHATML
@@ -19,7 +33,7 @@ pytestmark = pytest.mark.gguf
 
 VERDICTS = documented()
 SERVED = [name for name, verdict in VERDICTS.items() if verdict != "refused"]
-INEXACT = ("grok", "minimax-m3", "plamo2")  # as the page says
+GREEDY = Sampling(temperature=0.0)
 IDS = [5, 6, 7, 8, 9] * 2
 
 
@@ -73,6 +87,50 @@ def test_it_is_refused_or_gives_the_librarys_logits(sources, tmp_path, name):
 
 @pytest.mark.soak
 @pytest.mark.daemon
-@pytest.mark.parametrize("name", SERVED)
-def test_it_survives_a_kill(sources, tmp_path, name):
+@pytest.mark.parametrize("name", ["deepseek2", "llama4", "mamba2", "nemotron_h"])
+def test_each_kind_of_cache_survives_the_kill_of_a_daemon(sources, tmp_path, name):
     survives_a_kill(sources[name][-1], tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", SERVED)
+def test_it_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, name):
+    """The pull, the workers, their probes and the chain are real. The nodes share this process, which is faster."""
+    source = sources[name][-1]
+    model = pull(str(source), ModelStore.under(tmp_path), record=record, quantised=True)
+    spec, cut = model.spec, model.spec.boundaries(model.stride)[-2]
+    first = [LayerRange(0, cut)] if cut else []
+
+    async def expected(_digest):
+        return recorded_model(model.qspec, spec)
+
+    async def spawn(nursery, layers, generation, _progress):
+        options = WorkerOptions(threads=1, cuts=(cut,) if cut and layers == spec.whole else ())
+        return await WorkerEngine.spawn(
+            nursery, model.path, spec, layers, generation=generation, log=print, options=options
+        )
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            load = ProvingLoader(
+                partial(spawn, nursery), "0" * 32, expected, enabled=True, rng=Random(1), log=pytest.fail
+            )
+            engines = [
+                await load(layers, 1, lambda *_: None)
+                for layers in (spec.whole, *first, LayerRange(cut, spec.num_layers))
+            ]
+            room = WorkerRoom(spec, engines, nursery)
+            await room.start()
+            replica, *route = room.nodes
+            request = GenerationRequest(tuple(IDS), 24, GREEDY, pinned=tuple(route))
+            answer = await room.ask(request, lambda count: count == 4 and room.kill(route[-1]))
+            assert [(lost.to_node, lost.exact) for lost in answer.finished.recoveries] == [(replica, True)]
+            assert any("may change tokens" in each for each in engines[0].info.warnings) == (name in INEXACT)
+            for engine in engines:
+                await engine.aclose()
+            nursery.cancel_scope.cancel()
+        return [choice.token for choice in answer.choices]
+
+    tokens = trio.run(main)
+    assert len(tokens) == 24
+    assert tokens == whole_logits(source, IDS + tokens[:-1], prompt=len(IDS))[len(IDS) - 1 :].argmax(-1).tolist()

@@ -5,16 +5,20 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker import messages
 from meshd.inference.worker.process import serve
 from meshd.models.gguf.embedder import embedder_in
+from meshd.models.manifest import read_facts
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
     from meshd.inference.llama_engine.stage import LlamaStage
+
+INEXACT: Final = ("grok", "minimax-m3", "plamo2")
+"""Architectures whose last bits depend on the other sessions in the library's cache, even in a pass of their own."""
 
 
 def load(
@@ -45,10 +49,13 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         progress=lambda part: progress(0.9 * part),
     )
     warnings = [*stage.measure(PassedChecks(Path(config.folder).parent), config.digest), *loading_warnings()]
+    architecture = read_facts(Path(config.folder)).values["general.architecture"]
+    if architecture in INEXACT:
+        warnings.append(f"the last bits of {architecture} depend on the other sessions: a recovery may change tokens")
     return stage, messages.Loaded(
         dtype=stage.dtype,
         arith=stage.arith,
-        deterministic=stage.deterministic,
+        deterministic=stage.deterministic and architecture not in INEXACT,
         hidden_size=stage.hidden_size,
         vocab_size=stage.vocab_size,
         layer_ms_1=stage.layer_ms_1,
