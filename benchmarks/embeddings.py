@@ -1,7 +1,8 @@
 """Embeddings: agreement with sentence-transformers, speed against llama-server, a second node, and a kill.
 
-The first part needs the package ``sentence-transformers``. The second needs ``LLAMA_BIN``, and in ``EMBEDDING_GGUF`` a file that
-both servers load. ``EMBEDDING_TEXTS`` is the size of its batch.
+``EMBEDDING_PARTS`` (agreement,cores,one,nodes). ``agreement`` needs the package ``sentence-transformers``. The others need
+``LLAMA_BIN``, whose libraries meshd uses too, and in ``EMBEDDING_GGUF`` a file that both servers load: ``cores`` compares them
+with their default threads, ``one`` with one thread, and ``nodes`` adds a second node. ``EMBEDDING_TEXTS`` is the batch's size.
 """
 
 import importlib.util
@@ -9,6 +10,7 @@ import os
 import tempfile
 import threading
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
@@ -30,13 +32,14 @@ MODELS = (
 RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
 QUERY = "Where is the river?"
 COUNT = int(os.environ.get("EMBEDDING_TEXTS", "2000"))
+PARTS = os.environ.get("EMBEDDING_PARTS", "agreement,cores,one,nodes").split(",")
 
 
 def run():
     recorder = Recorder("embeddings")
     with tempfile.TemporaryDirectory() as folder:
         store = ModelStore(Path(folder))
-        if importlib.util.find_spec("sentence_transformers"):
+        if "agreement" in PARTS and importlib.util.find_spec("sentence_transformers"):
             _agreement(recorder, store)
         if _llama_server.FOLDER and (file := os.environ.get("EMBEDDING_GGUF")):
             _speed(recorder, store, file)
@@ -77,21 +80,34 @@ def _timed(url, given):
 
 
 def _speed(recorder, store, file):
-    given, name, cores = texts(COUNT, long=False), fetch(file, store).name, os.cpu_count()
-    for threads in (cores, 1):
-        flags = "--embedding", "--threads", str(threads), "--threads-batch", str(threads)
-        with _llama_server.llama_server(file, *flags) as url:
-            reference, theirs = _timed(url, given)
-        with LocalRoom(name, store=store.root, common=["--threads", str(threads)]) as room:
-            entry = room.add("n1")
-            room.wait()
-            alone, ours = _timed(entry.url, given)
-            cosine = f"{_cosines(ours, theirs).min():.6f}"
-            recorder.row(
-                threads=threads, texts_per_s=alone, llama_server=reference, ratio=alone / reference, cosine=cosine
-            )
-            if threads == 1:
-                _two_nodes(recorder, room, given, alone, ours)
+    os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
+    given, name = texts(COUNT, long=False), fetch(file, store).name
+    if "cores" in PARTS:
+        with _room(name, store) as room:
+            _against_the_server(recorder, file, given, _timed(room.nodes["n1"].url, given), os.cpu_count())
+    if "one" in PARTS or "nodes" in PARTS:
+        with _room(name, store, "--threads", "1") as room:
+            alone = _timed(room.nodes["n1"].url, given)
+            if "one" in PARTS:
+                _against_the_server(recorder, file, given, alone, 1)
+            if "nodes" in PARTS:
+                _two_nodes(recorder, room, given, *alone)
+
+
+@contextmanager
+def _room(name, store, *flags):
+    with LocalRoom(name, store=store.root, common=flags) as room:
+        room.add("n1")
+        room.wait()
+        yield room
+
+
+def _against_the_server(recorder, file, given, measured, threads):
+    flags = "--embedding", "--threads", str(threads), "--threads-batch", str(threads)
+    with _llama_server.llama_server(file, *flags) as url:
+        reference, theirs = _timed(url, given)
+    speed, cosine = measured[0], f"{_cosines(measured[1], theirs).min():.6f}"
+    recorder.row(threads=threads, texts_per_s=speed, llama_server=reference, ratio=speed / reference, cosine=cosine)
 
 
 def _two_nodes(recorder, room, given, alone, undisturbed):

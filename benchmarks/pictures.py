@@ -29,7 +29,7 @@ from tests.vision.tiny import bomb, noise, part, saved
 EDGE = int(os.environ.get("PICTURES_EDGE", "512"))
 NUMBERS = [int(number) for number in os.environ.get("PICTURES_NUMBERS", "0,1,2,3,4,5,6,7,8,9").split(",")]
 PARTS = os.environ.get("PICTURES_PARTS", "tokens,files").split(",")
-TOKENS = 24
+TOKENS, KILLED_TOKENS = 24, 96
 COLOURS = ("red", "blue", "green", "orange", "purple")
 WORDS = ("STOP", "Hello", "42", "EXIT", "mesh")
 ROUTES = {"whole": ["whole"], "stages": ["first", "last"]}
@@ -103,6 +103,7 @@ def _drift(steps, others):
 
 
 def _tokens(room, server, control, row):
+    answers = []  # the kill needs a long one
     with room.client("whole", timeout_s=600) as client:
         for number in NUMBERS:
             messages = _question(saved(drawn(number)))
@@ -114,6 +115,7 @@ def _tokens(room, server, control, row):
                 }
             theirs = asked.result().json()
             steps, whole = _steps(theirs), ours["whole"]
+            answers.append((len(whole.tokens), messages))
             other = (
                 at for at, (step, token) in enumerate(zip(steps, whole.tokens, strict=False)) if step["id"] != token
             )
@@ -136,10 +138,17 @@ def _tokens(room, server, control, row):
         )
         usage = _chat(room.nodes["last"].url, [*messages, *later]).json()["usage"]
         row(what="second turn at another entry", encoded=_encoded(room) - before, usage=usage)
-        ask = {"prompt": None, "messages": messages, "max_tokens": TOKENS, "route": ROUTES["stages"]}
-        killed = streamed(client, strike=lambda _: room.kill("first"), after=2, **ask)
+        ask = {"prompt": None, "messages": max(answers, key=lambda each: each[0])[1], "max_tokens": KILLED_TOKENS}
+        undisturbed = streamed(client, route=ROUTES["whole"], **ask)
+        killed = streamed(client, strike=lambda _: room.kill("first"), after=2, route=ROUTES["stages"], **ask)
         recoveries, encoded = len(killed.final["recoveries"]), _encoded(room) - before
-        row(what="kill", same_tokens=killed.tokens == whole.tokens, recoveries=recoveries, encoded=encoded)
+        row(
+            what="kill",
+            tokens=len(killed.tokens),
+            same_tokens=killed.tokens == undisturbed.tokens,
+            recoveries=recoveries,
+            encoded=encoded,
+        )
 
 
 def _files(room, row):
@@ -148,18 +157,20 @@ def _files(room, row):
     photo = Image.blend(noise(size=(80, 64)).resize(photo.size), photo.convert("RGB"), 0.4)
     files = {kind: saved(drawn(1), kind) for kind in ("PNG", "JPEG", "WEBP")}
     files |= {"48 megapixels": saved(photo, "JPEG", quality=90), "cut": files["JPEG"][:3000], "bomb": bomb()}
-    story = {"prompt": "Once upon a time", "max_tokens": 2000, "ignore_eos": True, "stream": True}
+    story = {"prompt": "1, 2, 3, 4, 5, 6, 7, 8,", "max_tokens": 2000, "temperature": 0, "stream": True}
     for name, data in files.items():
         messages, times = _question(data), []
         with (
             ThreadPoolExecutor(1) as pool,
             httpx.stream("POST", f"{url}/v1/completions", json=story, timeout=600) as stream,
         ):
-            lines = stream.iter_lines()
+            lines = stream.raise_for_status().iter_lines()
             next(lines)
             began, asked = time.monotonic(), pool.submit(_chat, url, messages, 1)
             while not asked.done() and next(lines, None) is not None:
                 times.append(time.monotonic())
+            if not asked.done():
+                raise RuntimeError("the other answer ended before the picture's")
         answer = asked.result()
         gap_s = max(b - a for a, b in pairwise([began, *times]))
         why = answer.json().get("error", {}).get("message")
