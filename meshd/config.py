@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn
 
 import platformdirs
 
-from meshd import user_text
+from meshd import device, user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
 from meshd.models.hash_draft import parse_hash_draft
@@ -444,6 +444,13 @@ class Config:
     drain_battery: int = _option(
         _whole(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
     )
+    yield_: bool | None = _option(
+        _bool,
+        None,
+        "",
+        "step back while other programs need this device, and hand over before it sleeps"
+        " (default: on with a battery or a desktop)",
+    )
     route_explore_share: float = _option(_number(0, 1), 0.3, "F", "share of requests that try a little-measured route")
     route_weight_alpha: float = _option(
         _number(0, 100), 1.0, "F", "exponent of speed when choosing among proven routes"
@@ -498,13 +505,13 @@ class Config:
         return self.mesh_key if self.mesh_key is not None else self.state / "mesh.key"
 
 
-_FIELDS: Final = {f.name: f for f in fields(Config)}
+_FIELDS: Final = {f.name.removesuffix("_"): f for f in fields(Config)}  # a field cannot be called ``yield``
 _SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["parse"] is _bool)
 
 
 def flag_of(key: str) -> str:
     """``kv_reserve`` -> ``--kv-reserve``."""
-    return "--" + key.replace("_", "-")
+    return "--" + key.removesuffix("_").replace("_", "-")
 
 
 def _did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str) -> str:
@@ -545,7 +552,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
-    "everyday": "model join name http capacity_mb context keep_alive state_dir models_dir config",
+    "everyday": "model join name http capacity_mb context keep_alive yield state_dir models_dir config",
     "models and layers": "room_models layers target_replicas offline draft generation_config",
     "engine": "device dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
     "network": "mesh advertise advertise_http next mdns beacon",
@@ -677,10 +684,14 @@ def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Co
             continue
         if near := user_text.did_you_mean(key, _FIELDS, show=lambda field: f"MESHD_{field.upper()}", likeness=0.8):
             _log.warning("%s is not a setting%s", name, near)
-    early: Config = replace(Config(), **{**env, **given})
+    early = _config({**env, **given})
     path = early.config or early.state / "meshd.toml"
     file = _from_file(path, required=early.config is not None)
-    return replace(Config(), **{**_in_one_word(file), **_in_one_word(env), **_in_one_word(given)})
+    return _config({**_in_one_word(file), **_in_one_word(env), **_in_one_word(given)})
+
+
+def _config(values: Mapping[str, Any]) -> Config:
+    return Config(**{_FIELDS[key].name: value for key, value in values.items()})
 
 
 def _in_one_word(given: dict[str, Any]) -> dict[str, Any]:
@@ -709,4 +720,5 @@ def settled(config: Config) -> Config:
     for endpoint in config.join:
         if endpoint.port == http.port and http.port:
             raise UsageError(f"--join: {endpoint} is the HTTP port; give the mesh port, {mesh.port} here")
-    return replace(config, http=http, mesh=mesh, name=config.name or default_name())
+    yields = device.is_personal() if config.yield_ is None else config.yield_
+    return replace(config, http=http, mesh=mesh, name=config.name or default_name(), yield_=yields)

@@ -13,7 +13,7 @@ import errno
 import math
 import os
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -147,6 +147,18 @@ def battery(root: Path = _ROOT) -> tuple[int | None, bool | None]:
     else:
         on_mains = False if "0" in plugs or "Discharging" in states else None
     return round(sum(charges) / len(charges)), on_mains
+
+
+def is_personal(root: Path = _ROOT, environ: Mapping[str, str] = os.environ) -> bool:
+    """Whether somebody is likely to work at this device: it has a battery or a desktop."""
+    if not _HAS_PROC or battery(root)[0] is not None:
+        return True
+    # A service has no session's variables, and SSH forwards a display from elsewhere.
+    if "SSH_CONNECTION" not in environ and any(map(environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "TERMUX_VERSION"))):
+        return True
+    units = root / "etc/systemd/system"
+    boots_to_text = os.path.realpath(units / "default.target").endswith("multi-user.target")
+    return os.path.lexists(units / "display-manager.service") and not boots_to_text
 
 
 def temperature(root: Path = _ROOT) -> float | None:

@@ -22,6 +22,7 @@ ROOT = Path(__file__).parent.parent
 ROOMS = frozenset({"daemon", "netns"})
 PLACED = pytest.StashKey[bool]()
 
+os.environ["MESHD_YIELD"] = "false"  # on a developer's laptop, nodes would step back for the tests
 # No node of a test changes the environment of the tests, or asks GitHub for an archive.
 os.environ.update(MESHD_INSTALL_ENGINE="false", MESHD_LLAMA_MIRROR="http://127.0.0.1:1")
 # Nor does a pull find the models that other programs have on this machine.

@@ -279,7 +279,7 @@ def test_every_setting_has_a_flag_and_a_help_line(capsys: pytest.CaptureFixture[
         load(["--help"], env)
     shown = capsys.readouterr().out
     for name in Config.__dataclass_fields__:
-        assert "--" + name.replace("_", "-") in shown
+        assert "--" + name.removesuffix("_").replace("_", "-") in shown
 
 
 def test_several_models_by_flag_variable_and_file(tmp_path: Path) -> None:

@@ -84,7 +84,8 @@ def _work(status: Document) -> str:
         answers and status.get("tokens_per_s") and f"{status['tokens_per_s']:.1f} tokens/s",
         status.get("queue_depth") and _count(status["queue_depth"], "step") + " waiting",
         status.get("load1") is not None and f"system load {status['load1']:.1f}",
-        status.get("jammed") and "too busy for new work",
+        status.get("yield_reason") and f"stepping back because {status['yield_reason']}",
+        status.get("jammed") and not status.get("yielding") and "too busy for new work",
         status.get("battery_pct") is not None and f"battery at {status['battery_pct']}%",
     )
 

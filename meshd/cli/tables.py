@@ -100,7 +100,8 @@ def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Tex
         "admitted": "-" if peer["layers"] is None or peer["state"] in ("dead", "left") else admitted,
         "heard": "" if is_asked or peer["last_heard_s"] is None else f"{peer['last_heard_s']:.1f} s",
         "rtt": "" if peer["rtt_ms"] is None else f"{peer['rtt_ms']:.1f} ms",
-        "queue": str(health.get("queue_depth", "")) + (" jammed" if health.get("jammed") else ""),
+        "queue": str(health.get("queue_depth", ""))
+        + next((f" {why}" for why in ("yielding", "jammed") if health.get(why)), ""),
         "tok/s": f"{health.get('tokens_per_s', 0):.1f}",
         "free": f"{health.get('ram_free_mb', 0)} MB",
         "address": (peer["mesh"] or "")
@@ -153,6 +154,7 @@ def hive_table(document: Mapping[str, Any]) -> RenderableType:
     notes += [f"{refused['name']} not admitted: {refused['reason']}" for refused in document["not_admitted"]]
     notes += [f"{node['name']} takes no part: {node['reason']}" for node in document.get("left_out", ())]
     notes += [f"{name} is too busy for new work (jammed)" for name in document["jammed"]]
+    notes += [f"{name} steps back for its owner's programs" for name in document.get("yielding", ())]
     shown = [table] if document["stages"] else []
     return Group(headline(document), *shown, *map(Text, notes))
 

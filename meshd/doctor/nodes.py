@@ -55,8 +55,12 @@ def _failed(documents: Documents) -> Iterator[Finding]:
 
 
 def _jammed(peer: Document) -> Iterator[Finding]:
-    if status_of(peer).get("jammed"):
-        name = str(peer["name"])
+    name = str(peer["name"])
+    if status_of(peer).get("yielding"):
+        text = f"{name} steps back for its owner's programs: it computes only layers that no other node has, and slowly"
+        remedy = "it returns by itself, and --no-yield makes it stay. What the programs need:"
+        yield Finding("yielding_node", "warning", text, remedy, shell("meshd", "status", *at(peer)), (name,))
+    elif status_of(peer).get("jammed"):
         text = (
             f"{name} is too busy for new work (jammed): its load, queue or memory is at the limit, and routes avoid it"
         )

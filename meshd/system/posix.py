@@ -12,6 +12,7 @@ import resource
 import signal
 import socket
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -34,6 +35,7 @@ __all__ = [
     "link_folder",
     "lock",
     "lower_priority",
+    "lower_session_priority",
     "open_movable",
     "prepare_daemon",
     "replace",
@@ -221,6 +223,25 @@ def lower_priority(nice: int) -> None:
     for thread in threads:
         with contextlib.suppress(OSError):  # it has ended
             os.setpriority(os.PRIO_PROCESS, thread, lowered)
+
+
+def lower_session_priority(nice: int) -> None:
+    """Make a nice value count against the programs of other sessions too.
+
+    Linux divides the processor among sessions first (autogroups), whatever the nice values within them. So this process gets a
+    session of its own.
+    """
+    group = Path("/proc/self/autogroup")
+    if not group.exists():
+        return
+    if os.getsid(0) != os.getpid():
+        os.setsid()
+    for _ in range(10):  # the system takes ten such changes a second, from all users together
+        with contextlib.suppress(BlockingIOError):
+            group.write_bytes(b"%d" % nice)
+            return
+        time.sleep(0.1)
+    group.write_bytes(b"%d" % nice)
 
 
 def trim_heap() -> None:

@@ -39,6 +39,7 @@ __all__ = [
     "link_folder",
     "lock",
     "lower_priority",
+    "lower_session_priority",
     "open_movable",
     "prepare_daemon",
     "replace",
@@ -276,6 +277,10 @@ def restart(after_s: int) -> NoReturn:
 def lower_priority(nice: int) -> None:  # noqa: ARG001
     """There is one class between normal and idle."""
     psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
+
+
+def lower_session_priority(nice: int) -> None:
+    """A priority class counts against all programs."""
 
 
 def trim_heap() -> None:

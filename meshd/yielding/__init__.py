@@ -1,0 +1,5 @@
+"""The device's owner comes first (``--yield``).
+
+`usage` measures what other programs take, `policy` decides when the node steps back, and `service` tells the rest of the node.
+`logind`, `macos` and `windows` tell it when the device is about to sleep, and keep the device awake.
+"""

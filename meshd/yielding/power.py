@@ -1,0 +1,24 @@
+"""What a node needs of a system's power management."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Final, Protocol
+
+WHY_AWAKE: Final = "computing an answer"
+
+OnSleep = Callable[[bool], Awaitable[None]]
+"""Called with True before the device sleeps, which waits for it for a few seconds, and with False once it has woken."""
+
+
+class PowerManager(Protocol):
+    """Both methods raise LocalError where the system does not offer them."""
+
+    async def watch(self, on_sleep: OnSleep) -> None:
+        """Run until cancelled. ``on_sleep(False)`` is also called once the watch has begun."""
+        ...
+
+    def awake(self) -> AbstractAsyncContextManager[None]:
+        """Keep the device from sleeping for idleness. Its owner can still close the lid or send it to sleep."""
+        ...

@@ -1,0 +1,81 @@
+"""Sleep and staying awake, against a mock of logind on a private bus."""
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshd.yielding import service
+from meshd.yielding.logind import Logind
+from tests.gossip.beacons.stations import quickly
+from tests.gossip.beacons.test_ble import bus  # noqa: F401 - a fixture
+from tests.yielding import logind
+
+pytestmark = [pytest.mark.skipif(not shutil.which("dbus-daemon"), reason="needs dbus-daemon")]
+DELAY, AWAKE = ("sleep", "delay"), ("idle", "block")
+
+
+@pytest.fixture
+def address(request):
+    return request.getfixturevalue("bus")
+
+
+async def until(condition):
+    with trio.fail_after(30):
+        while not condition():
+            await trio.sleep(0.01)
+
+
+def started(nursery, monkeypatch, answers):
+    for name, seconds in {"SAMPLE_S": 0.01, "LINGER_S": 0.05, "RETRY_S": 0.05, "HAND_OVER_S": 30}.items():
+        monkeypatch.setattr(service, name, seconds)
+    node = service.YieldService(SimpleNamespace(), lambda: bool(answers))
+    nursery.start_soon(node.watch_sleep, Logind())
+    nursery.start_soon(node.stay_awake, Logind())
+    return node
+
+
+@quickly
+async def test_the_device_stays_awake_for_an_answer_and_sleeps_once_it_is_handed_over(nursery, address, monkeypatch):
+    with logind.running(address) as mock:
+        node = started(nursery, monkeypatch, answers := [])
+        for _ in range(2):
+            await until(lambda: mock.held() == [DELAY] and not node.sleeping)
+            answers.append(1)
+            await until(lambda: mock.held() == [DELAY, AWAKE])
+            mock.prepare_for_sleep(True)
+            await until(lambda: node.sleeping)
+            assert DELAY in mock.held()
+            answers.clear()
+            await until(lambda: mock.held() == [])
+            mock.prepare_for_sleep(False)
+        await until(lambda: mock.held() == [DELAY] and not node.sleeping)
+        assert node.warnings == []
+
+
+@quickly
+async def test_an_answer_that_cannot_move_does_not_prevent_the_sleep(nursery, address, monkeypatch):
+    with logind.running(address) as mock:
+        started(nursery, monkeypatch, [1])
+        monkeypatch.setattr(service, "HAND_OVER_S", 0.05)
+        await until(lambda: DELAY in mock.held())
+        mock.prepare_for_sleep(True)
+        await until(lambda: DELAY not in mock.held())
+
+
+@quickly
+async def test_a_missing_logind_is_a_warning_until_it_comes(nursery, address, monkeypatch):
+    node = started(nursery, monkeypatch, [1])
+    await until(lambda: len(node.warnings) == 2)
+    assert "org.freedesktop.login1" in node.warnings[0]
+    with logind.running(address):
+        await until(lambda: not node.warnings)
+
+
+@quickly
+async def test_a_missing_bus_is_a_warning(nursery, monkeypatch, tmp_path):
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/none")
+    node = started(nursery, monkeypatch, [])
+    await until(lambda: node.warnings)
+    assert node.warnings[0].startswith("this node cannot hand over before the device sleeps: there is no system D-Bus")
