@@ -177,6 +177,9 @@ class HashStage:
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         return [(0, ROW_BYTES) if recurrent else (ROW_BYTES, 0) for recurrent in self.recurrent_layers(layers)]
 
+    def windows(self, _layers: LayerRange, /) -> dict[int, int]:
+        return {}
+
     def is_finite(self, _rows: StateRows, /) -> bool:
         return True
 

@@ -14,15 +14,15 @@ import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
 
-_MASK, _LIST = 3, 5  # operands
-_I32: Final = 26
+MASK, LIST = 3, 5  # operands
+I32: Final = 26
 _TILE_ROWS: Final = 64  # the kernel takes tiles from so many rows on
-_HIDDEN: Final = 0xFC00  # minus infinity in half precision
+HIDDEN: Final = 0xFC00  # minus infinity in half precision
 
 
 def lacks_cell_list(node: GgmlTensor) -> bool:
     """True for flash attention over a cache that has no list."""
-    return node.op == operator("FLASH_ATTN_EXT") and not node.src[_LIST] and node.source(1).name.startswith(b"cache_")
+    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
 class ListedAttention:
@@ -32,22 +32,28 @@ class ListedAttention:
     def __init__(self, original: GgmlTensor) -> None:
         self._original = original
         self.tiled = original.source(0).ne[1] >= _TILE_ROWS
-        self._mask, self._list = GgmlTensor.from_buffer_copy(original.source(_MASK)), GgmlTensor(type=_I32)
-        self._held: dict[str, Array] = {}
-        self._set("list", self._list, np.arange(self._mask.ne[0], dtype=np.int32).reshape(1, 1, 1, -1))
-        self.node = original.with_sources({_MASK: self._mask, _LIST: self._list})
+        self._mask, self._list = GgmlTensor.from_buffer_copy(original.source(MASK)), GgmlTensor(type=I32)
+        point_at(self._list, np.arange(self._mask.ne[0], dtype=np.int32).reshape(1, 1, 1, -1))
+        self.node = original.with_sources({MASK: self._mask, LIST: self._list})
         self.node.owner = self
 
     def gather(self) -> None:
         """Leave out the cells that no row sees."""
-        given = self._original.source(_MASK)
-        memory = (ctypes.c_char * (given.nb[3] * given.ne[3])).from_address(given.data)
-        mask: Array = np.ndarray(given.ne[::-1], np.uint16, memory, strides=given.nb[::-1])
-        cells = np.flatnonzero((mask != _HIDDEN).any(axis=(0, 1, 2)))
-        self._set("list", self._list, cells.astype(np.int32).reshape(1, 1, 1, -1))
-        self._set("mask", self._mask, np.ascontiguousarray(mask[..., cells]))
+        mask = mask_of(self._original)
+        cells = np.flatnonzero((mask != HIDDEN).any(axis=(0, 1, 2)))
+        point_at(self._list, cells.astype(np.int32).reshape(1, 1, 1, -1))
+        point_at(self._mask, np.ascontiguousarray(mask[..., cells]))
 
-    def _set(self, name: str, tensor: GgmlTensor, values: Array) -> None:
-        self._held[name] = values
-        tensor.ne[:], tensor.data = values.shape[::-1], values.ctypes.data
-        tensor.nb[:] = np.cumprod([values.itemsize, *values.shape[:0:-1]]).tolist()
+
+def mask_of(attention: GgmlTensor) -> Array:
+    """A view of a node's mask."""
+    given = attention.source(MASK)
+    memory = (ctypes.c_char * (given.nb[3] * given.ne[3])).from_address(given.data)
+    return np.ndarray(given.ne[::-1], np.uint16, memory, strides=given.nb[::-1])
+
+
+def point_at(tensor: GgmlTensor, values: Array) -> None:
+    """Let a tensor describe contiguous ``values`` of four dimensions, and keep them alive."""
+    tensor.values = values
+    tensor.ne[:], tensor.data = values.shape[::-1], values.ctypes.data
+    tensor.nb[:] = np.cumprod([values.itemsize, *values.shape[:0:-1]]).tolist()

@@ -11,7 +11,9 @@ gaps grow with the distance from the end. Those around the end of the latest pro
 when the template leaves out the model's thinking.
 
 A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
-pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`). Single-threaded.
+pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`).
+
+The checkpoint of a sliding window needs no sequence: its keys and values just stay (`WindowCheckpoints`). Single-threaded.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import numpy as np
@@ -31,6 +33,7 @@ from meshd.inference.worker.stage import Array
 
 MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses
 ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
+_WINDOW_CHECKPOINTS: Final = 3  # of one session
 _OPENING_TOKENS: Final = (
     8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
 )
@@ -69,6 +72,32 @@ def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[Sta
     """Without the brief ones that no session goes back to whose first ``final`` positions are right."""
     anchor = max((each.position for each in checkpoints if each.position <= final), default=0)
     return [each for each in checkpoints if not each.brief or each.position >= anchor]
+
+
+@dataclass(slots=True)
+class WindowCheckpoints:
+    """Where a session keeps the window that it had: at the ends of its first and its latest prompts, where other conversations
+    and the next turn part from it. ``branch`` is where it parted from a conversation that had no checkpoint there.
+
+    A checkpoint is where the last pass up to such a place began, so what follows it is computed in the same passes again.
+    """
+
+    branch: int = 0
+    _positions: dict[int, int] = field(default_factory=dict)  # by place, the oldest first
+
+    @property
+    def positions(self) -> Iterable[int]:
+        return self._positions.values()
+
+    def before_pass(self, start: int, prompt_len: int) -> None:
+        """Move the checkpoints of the places ahead to a pass that begins at ``start``."""
+        self._positions |= {place: start for place in (self.branch, prompt_len) if 0 < start <= place}
+        while len(self._positions) > _WINDOW_CHECKPOINTS:
+            del self._positions[list(self._positions)[1]]
+
+    def up_to(self, end: int) -> WindowCheckpoints:
+        """A copy without those behind ``end``."""
+        return WindowCheckpoints(self.branch, {place: at for place, at in self._positions.items() if at <= end})
 
 
 class GuessedRows:

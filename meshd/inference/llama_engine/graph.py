@@ -3,8 +3,8 @@
 Both ways of doing so use the library's public evaluation callback, and neither needs a compiler.
 
 `GraphRunner` is for the processor. The library builds the graph and fills its inputs, but computes nothing. The runner records
-the nodes once for each shape of a pass, rewrites some (`kv_layout.py`, `matmul.py`), and computes those that are needed in one
-call. So Python does nothing for each node of a pass, and layers before the entry cost nothing.
+the nodes once for each shape of a pass, rewrites some (`kv_layout.py`, `window_cache.py`, `matmul.py`), and computes those
+that are needed in one call. So Python does nothing for each node of a pass, and layers before the entry cost nothing.
 
 `GraphTap` is for GPUs, where the library must move tensors between devices. The library computes, and asks before every node.
 """
@@ -34,6 +34,7 @@ from meshd.inference.llama_engine.ggml import (
 )
 from meshd.inference.llama_engine.kv_layout import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.matmul import MatmulPlan, in_groups
+from meshd.inference.llama_engine.window_cache import WindowCache
 
 LOGITS: Final = "result_output"
 """The library's name for the last node."""
@@ -75,8 +76,9 @@ class Evaluator(Protocol):
 class GraphRunner:
     """`Evaluator` on the processor. Call `prepare` before the context holds anything."""
 
-    def __init__(self, backend: CpuBackend) -> None:
-        self._backend = backend
+    def __init__(self, backend: CpuBackend, windows: WindowCache | None = None) -> None:
+        self._backend, self._windows = backend, windows
+        self._generation = 0  # of the window cache, when the program was made
         self._nodes: dict[int, GgmlTensor] = {}  # copies, by the address of the library's node
         self._fresh: dict[int, GgmlTensor] = {}
         self._cache: HeadMajorCache | None = None
@@ -102,8 +104,14 @@ class GraphRunner:
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
         if not self._record(process):
             return None
-        if self._program is None or self._program.what != what:
-            self._program = _Program(what, self._needed(what), self._backend)
+        windows = self._windows
+        generation = windows.generation if windows else 0
+        if self._program is None or (self._program.what, self._generation) != (what, generation):
+            if windows:
+                windows.watch(self._nodes.values())
+            self._program, self._generation = _Program(what, self._needed(what), self._backend), generation
+        if windows:
+            windows.gather(joined=what.joined)
         if what.rotary:
             _rotate(next((node for node in self._nodes.values() if node.op == operator("ROPE")), None), what.rotary)
         return self._program.run(rows)
@@ -123,7 +131,12 @@ class GraphRunner:
         first, last = names.index(what.entry), len(names) if what.later else names.index(what.leave) + 1
         needed = [node for _, node in nodes[first:last]]
         earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
-        return [node if self._cache is None else self._cache.rewrite(node) for node in (*earlier, *needed)]
+        return [self._rewritten(node) for node in (*earlier, *needed)]
+
+    def _rewritten(self, node: GgmlTensor) -> GgmlTensor:
+        if self._windows and self._windows.uses(node):
+            return self._windows.rewrite(node)
+        return node if self._cache is None else self._cache.rewrite(node)
 
 
 def _rotate(rope: GgmlTensor | None, rotary: bytes) -> None:

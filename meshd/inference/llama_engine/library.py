@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import functools
 import os
+import struct
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
@@ -27,6 +28,7 @@ from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.weights import ModelWeights, can_fill, rescale_attention
+from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
 
@@ -36,6 +38,8 @@ _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _MANY: Final = 1 << 30
 _UNMAPPED: Final = 0  # llama_load_mode
+_NO_CELLS: Final = struct.pack("<2I", 1, 0)  # a saved cache of one stream
+_TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _MANY)
 
 
 class _Traits(ctypes.Structure):
@@ -194,6 +198,9 @@ class Context:
 
     With a ``backend``, meshd computes the library's graphs on it, and ``nodes`` are those of a pass of one row. Without one the
     library computes, on ``threads`` threads or on the model's GPU.
+
+    ``windows`` replaces the library's cache for sliding windows, which then stays empty between passes and is left out of saved
+    states. The model must have been loaded with a window of one token.
     """
 
     def __init__(
@@ -206,10 +213,12 @@ class Context:
         threads: int,
         kv_type: int,
         backend: CpuBackend | None,
+        windows: WindowCache | None = None,
     ) -> None:
         self.cells, self.rows = cells, rows
         self._joined = False
-        self._runner = runner = GraphRunner(backend) if backend else None
+        self._windows, self._suffix = windows, _NO_CELLS if windows else b""
+        self._runner = runner = GraphRunner(backend, windows) if backend else None
         self._evaluator: Evaluator = runner or GraphTap()
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
@@ -218,7 +227,7 @@ class Context:
         options.flash_attn_type = _flash_attention(kv_type, model.gpu_model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
-        options.swa_full = True  # keep tokens outside the sliding window, for rollback
+        options.swa_full = windows is None  # the library's ring would lose the order of cells
         # Keep a reference to the callback: the library holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         self._handle = lib.llama_init_from_model(model.handle, options)
@@ -226,6 +235,7 @@ class Context:
             raise MemoryError(f"no room for the keys and values of {cells} tokens")
         self._memory = lib.llama_get_memory(self._handle)
         self._batch = lib.llama_batch_ext_init(self._handle)
+        self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""  # of every saved state
         self.nodes = list(self.record([0]).values())
 
     def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
@@ -252,6 +262,8 @@ class Context:
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
+        if self._windows:
+            self._windows.begin(sequences, positions, wanted)
         return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted, tokens))
 
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
@@ -264,9 +276,19 @@ class Context:
             if output:
                 lib.llama_batch_ext_set_output_logits(batch, row, True)
         code = lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch)
+        if self._windows:
+            self._empty_window_cache(set(sequences))
         if code not in (0, 1):
             raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {last_error()}")
         return bool(code == 0)
+
+    def _empty_window_cache(self, sequences: set[int]) -> None:
+        """The library has no call that empties only this cache, but it does so when it refuses a state for it."""
+        data, lines = self._prefix + _TOO_MANY_CELLS, _lines.copy()
+        pointer, only = ctypes.cast(ctypes.c_char_p(data), _U8), lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
+        for sequence in sequences:
+            lib.llama_state_seq_set_data_ext(self._handle, pointer, len(data), sequence, only)
+        _lines[:] = lines  # without these refusals
 
     def forget(self, sequence: int, start: int = 0, end: int = -1) -> None:
         """Free a sequence's cells from position ``start`` on, up to ``end`` if given, unless another sequence shares them."""
@@ -279,10 +301,12 @@ class Context:
     def read_sequence(self, sequence: int) -> Array:
         """Serialise the state of one sequence."""
         data = np.empty(lib.llama_state_seq_get_size(self._handle, sequence), np.uint8)
-        return data[: lib.llama_state_seq_get_data(self._handle, data.ctypes.data_as(_U8), len(data), sequence)]
+        size = lib.llama_state_seq_get_data(self._handle, data.ctypes.data_as(_U8), len(data), sequence)
+        return data[: size - len(self._suffix)]
 
     def write_sequence(self, sequence: int, data: bytes) -> bool:
         """Replace the state of one sequence. False: the pool is full."""
+        data += self._suffix
         return bool(
             lib.llama_state_seq_set_data(self._handle, ctypes.cast(ctypes.c_char_p(data), _U8), len(data), sequence)
         )

@@ -27,7 +27,7 @@ from meshd.vocabulary import MB
 GONE: Final = 0  # the sequence that has the cells of dropped tokens, and never a recurrent state
 FIRST_CELLS: Final = 2048
 PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
-_GRAIN: Final = 256  # the library rounds a pool up to this
+GRAIN: Final = 256  # the library rounds a pool up to this
 _CROWDED: Final = 0.75  # a pool grows when more of it than this is needed
 _NEARLY: Final = 0.8  # of the budget: a larger pool leaves copies too little
 _GROWTH: Final = 1.5  # cells of a resized pool for each one that is needed
@@ -72,14 +72,19 @@ class Pool:
         self._checkpoints: set[int] = set()  # sequences with a recurrent state and no cells
         self._next = 0
         self._first_dropped: int | None = None
-        self._used = 0  # cells, at most
+        self.used = 0  # cells, at most
+
+    @property
+    def live(self) -> int:
+        """The cells that some sequence has."""
+        return len(self._live())
 
     def added(self, sequences: Sequence[int]) -> None:
         """Note that the library has appended a token to each of ``sequences``, which may repeat."""
         for serial, sequence in enumerate(sequences, self._next):
             self._serials.setdefault(sequence, array("q")).append(serial)
         self._next += len(sequences) + -len(sequences) % PASS_ROWS
-        self._used += len(sequences)
+        self.used += len(sequences)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
         """Begin a sequence with the first ``tokens`` of another. Nothing is copied, and each may end before the other."""
@@ -117,12 +122,12 @@ class Pool:
     def expect(self, rows: int) -> None:
         """Compact or enlarge the pool now if ``rows`` more would not fit, and if that helps for a while."""
         most = self.most_cells
-        if self._used + rows > self.cells and (self.cells < most or len(self._live()) + rows <= _CROWDED * most):
+        if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _CROWDED * most):
             self.make_room(rows)
 
     def make_room(self, rows: int) -> None:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
-        needed = len(self._live()) + rows
+        needed = self.live + rows
         if needed > _CROWDED * self.cells and self.cells < self.most_cells:
             self._resize(self._size_for(needed))
         else:
@@ -130,12 +135,12 @@ class Pool:
 
     def renew(self, rows: int) -> None:
         """Move into a new context, which has room for ``rows`` more. Raises Busy."""
-        self._resize(max(self.cells, self._size_for(len(self._live()) + rows)))
+        self._resize(max(self.cells, self._size_for(self.live + rows)))
 
     def shrink(self) -> None:
         """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
         most = self.most_cells
-        if 2 * self.cells > most and (needed := len(self._live())) <= most:
+        if 2 * self.cells > most and (needed := self.live) <= most:
             cells = max(self._fewest, self._size_for(needed))
             if 2 * cells <= self.cells or cells <= _NEARLY * most < self.cells or most < self.cells:
                 self._resize(cells)
@@ -146,7 +151,7 @@ class Pool:
 
     def _size_for(self, needed: int) -> int:
         cells = max(1, int(_GROWTH * needed))
-        return min(cells + -cells % _GRAIN, self.most_cells)
+        return min(cells + -cells % GRAIN, self.most_cells)
 
     def _live(self) -> list[int]:
         """The serial numbers of the cells that some sequence has, in order."""
@@ -206,7 +211,7 @@ class Pool:
     def _plan(self, first: int) -> list[list[_Move]]:
         """The moves of all cells from serial number ``first`` on. The caller must make them: `_write` numbers them anew."""
         live = self._live()
-        self._first_dropped, self._used = None, len(live)
+        self._first_dropped, self.used = None, len(live)
         return _windows(self._serials, live[bisect_left(live, first - first % PASS_ROWS) :], self._window_cells)
 
     # `Context.share` also hands on a recurrent state, or the lack of one, even with no cells. These three leave it where it is.
@@ -215,7 +220,7 @@ class Pool:
         """The library leaves out what lies beyond a sliding window, so no piece is longer. Llama 4's windows begin at
         multiples of their length, so no piece crosses one."""
         context, passing = self.context, self._shape.passing
-        step = min(self._shape.attention_span or _GRAIN, _GRAIN)
+        step = min(self._shape.attention_span or GRAIN, GRAIN)
         for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
             context.share(move.sequence, passing, max(start, move.own), min(move.end, start + step))
             context.share(GONE, passing, 0, 0)

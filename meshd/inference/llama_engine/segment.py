@@ -21,10 +21,12 @@ from meshd.inference.llama_engine.graph import LOGITS, Pass
 from meshd.inference.llama_engine.library import Context, Model, widen
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
-from meshd.inference.llama_engine.slices import slice_of
+from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.models.gguf.architectures import (
+    WINDOW_KEY,
     Metadata,
     architecture_of,
     attention_layers,
@@ -48,7 +50,7 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 @dataclass(frozen=True, slots=True)
 class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, from widened weights, as a qspec needs it.
-    ``before_growth``: see `PoolShape`."""
+    ``before_growth``: see `PoolShape`. ``window``: the span of a `WindowCache`, or 0 for none."""
 
     metadata: Metadata
     gpu: str
@@ -60,10 +62,12 @@ class SegmentSettings:
     repacked: bool
     precise: bool
     before_growth: Callable[[], None]
+    window: int = 0
 
 
 class Segment:
-    """``layers`` of the model stored in ``folder``. Raises ModelRefused, StoreFull."""
+    """``layers`` of the model stored in ``folder``. It has no ``windows`` if the library's graph does not allow them.
+    Raises ModelRefused, StoreFull."""
 
     def __init__(
         self,
@@ -78,21 +82,39 @@ class Segment:
         self._blocks = layout_of(settings.metadata, layers).real
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         piece = slice_of(folder, layers, widen=widen if settings.precise and not self._rules.uncut else None)
+        self._most_rows = PASS_ROWS
+        self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
+        self.windows: WindowCache | None = None
+        if not (settings.window and self._load_with_windows(piece, progress)):
+            self._load(piece, progress)
+
+    def _load_with_windows(self, piece: GgufSlice, progress: Callable[[float], None]) -> bool:
+        metadata, name = self._settings.metadata, self._settings.metadata["general.architecture"]
+        self.windows = WindowCache(self._settings.window, self._settings.before_growth)
+        self._load(replace(piece, metadata={**piece.metadata, f"{name}.{WINDOW_KEY}": ("UINT32", 1)}), progress)
+        windowed, layout = windowed_layers(metadata), layout_of(metadata, self.layers)
+        blocks = [block for block, layer in enumerate(layout.blocks) if layer in windowed]
+        if self._model.span == 1 and self.windows.take_over(self._context.nodes, blocks, prunes=name == "gemma4"):
+            return True
+        self.close()
+        self.windows = None
+        return False
+
+    def _load(self, piece: GgufSlice, progress: Callable[[float], None]) -> None:
+        settings, metadata = self._settings, self._settings.metadata
         self._model = Model(
             piece, repacked=settings.repacked, gpu=settings.gpu, threads=settings.threads, progress=progress
         )
-        self._most_rows = PASS_ROWS
-        self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
-        metadata = settings.metadata
+        apart = windowed_layers(metadata) if self.windows else []
+        pooled = [layer for layer in layout_of(metadata, self.layers).blocks if layer not in apart]
         shape = PoolShape(
-            cell_bytes=max(1, cached_values(metadata, layout_of(metadata, layers).blocks))
-            * VALUE_BYTES[settings.kv_type],
+            cell_bytes=max(1, cached_values(metadata, pooled)) * VALUE_BYTES[settings.kv_type],
             passing=self._passing,
-            attention_span=attention_span(metadata),
+            attention_span=0 if self.windows else attention_span(metadata),
             recurrent=bool(self._rules.recurrent),
             before_growth=settings.before_growth,
         )
-        self.pool = Pool(self._new_context, shape, settings.most_cells, folder)
+        self.pool = Pool(self._new_context, shape, settings.most_cells, piece.folder)
 
     @property
     def _context(self) -> Context:
@@ -106,6 +128,18 @@ class Segment:
         """Free the memory. The segment is unusable afterwards."""
         self._context.close()
         self._model.close()
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:
+        """Begin a sequence with the first ``tokens`` of another."""
+        self.pool.share(source, sequence, tokens)
+        if self.windows:
+            self.windows.share(source, sequence, tokens)
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        """Drop a sequence's tokens from ``start`` on."""
+        self.pool.forget(sequence, start)
+        if self.windows:
+            self.windows.forget(sequence, start)
 
     # --- computation --------------------------------------------------------------------------------------------------
 
@@ -183,12 +217,17 @@ class Segment:
         metadata, first = self._settings.metadata, LayerRange(self.layers.start, self.layers.start + 1)
         attending, blocks = attention_layers(metadata), list(enumerate(layout_of(metadata, self.layers).blocks))
         windowed, recurrent = set(windowed_layers(metadata)), recurrent_layers(metadata)
-        kinds = [set(attending) - windowed, windowed][: bool(attending) + bool(windowed)]
+        kinds = [set(attending) - windowed, windowed][: bool(attending) + bool(windowed and not self.windows)]
         *caches, states = ([block for block, layer in blocks if layer in kind] for kind in (*kinds, recurrent))
         self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
         sample = self._context.read_sequence(self._passing).tobytes()
-        self.pool.forget(self._passing)
+        self.forget(self._passing)
         return SequenceFormat(sample, self._passing, caches, states)
+
+    @cached_property
+    def widths(self) -> dict[int, int]:
+        """The bytes of a position, by block. Raises EngineFailed."""
+        return self.format.widths | (self.windows.widths if self.windows else {})
 
     def blocks_of(self, layers: LayerRange) -> dict[int, int]:
         """The blocks that hold some of ``layers``, each with its index in ``layers``."""
@@ -204,7 +243,10 @@ class Segment:
         return form.snapshots(data)
 
     def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
-        """The planes of positions ``[start, end)``, by block."""
+        """The planes of positions ``[start, end)``, by block. Layers whose window has dropped some of them have none."""
+        return self._read_pool(sequence, start, end) | (self.windows.read(sequence, start, end) if self.windows else {})
+
+    def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
         form = self.format
         self._context.share(sequence, self._passing, start, end)
         self._context.share(GONE, self._passing, 0, 0)  # leaves the recurrent state behind
@@ -215,7 +257,8 @@ class Segment:
         if end - start == 1:
             raise EngineFailed(f"llama.cpp has no keys for position {start}")
         # The library leaves out what lies beyond a sliding window, counted from the last position that it is asked for.
-        early, late = self.read(sequence, start, (start + end) // 2), self.read(sequence, (start + end) // 2, end)
+        middle = (start + end) // 2
+        early, late = self._read_pool(sequence, start, middle), self._read_pool(sequence, middle, end)
         return {block: np.concatenate([early[block], late[block]]) for block in early}
 
     def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
@@ -231,6 +274,8 @@ class Segment:
         self._context.share(self._passing, sequence, 0)
         self._context.forget(self._passing)
         self.pool.added([sequence] * rows.n)
+        if self.windows:
+            self.windows.write(sequence, rows.start, rows.n, planes)
 
     def _new_context(self, cells: int) -> Context:
         return Context(
@@ -241,6 +286,7 @@ class Segment:
             threads=self._settings.threads,
             backend=self._settings.backend,
             kv_type=self._settings.kv_type,
+            windows=self.windows,
         )
 
 
@@ -271,7 +317,7 @@ class Segments:
     def forget(self, sequence: int, start: int = 0) -> None:
         """Drop a sequence's tokens from ``start`` on."""
         for segment in self._all:
-            segment.pool.forget(sequence, start)
+            segment.forget(sequence, start)
 
     def limit(self, most_cells: int) -> None:
         """Set the size that no pool may grow beyond."""

@@ -34,6 +34,7 @@ from meshd.inference.llama_engine.checkpoints import (
     GuessedRows,
     Sequences,
     StateCheckpoint,
+    WindowCheckpoints,
     checkpoint_for,
     still_needed,
 )
@@ -44,13 +45,15 @@ from meshd.inference.llama_engine.library import VERSION, describe, start, widen
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
+from meshd.inference.llama_engine.window_budget import WindowBudget
+from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import SPARE_CELLS, pool_cells
+from meshd.kv_budget import SPARE_CELLS, TokenCost
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
@@ -62,6 +65,7 @@ from meshd.models.gguf.architectures import (
     layer_count,
     layout_of,
     state_bytes,
+    window_of,
 )
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.manifest import read_facts
@@ -93,6 +97,7 @@ class LlamaState:
         self.have = 0
         self.sequence: int | None = None
         self.checkpoints: list[StateCheckpoint] = []
+        self.window_checkpoints = WindowCheckpoints()
         self.guessed = GuessedRows()
         self.overshot = (
             False  # its recurrent state is beyond ``have``, until the next step computes it from a checkpoint
@@ -108,8 +113,10 @@ class LlamaState:
 
     def cut_back(self, n: int) -> None:
         """Drop positions from ``n`` on, including those of a failed step. A recurrent state goes back to a checkpoint, unless
-        it has the rows that follow that."""
+        it has the rows that follow that. So does a sliding window that has moved on too far."""
         if self.sequence is not None:
+            n = self.window_reach(n)
+            self.window_checkpoints = self.window_checkpoints.up_to(n)
             self.checkpoints = [each for each in self.checkpoints if each.position <= n]
             start = self.checkpointed(n) if self._stage.checkpoints else n
             self.guessed = self.guessed.up_to(n)
@@ -121,6 +128,13 @@ class LlamaState:
     def checkpointed(self, end: int) -> int:
         """The position of the last checkpoint up to ``end``, or 0."""
         return max((each.position for each in self.checkpoints if each.position <= end), default=0)
+
+    def window_reach(self, end: int) -> int:
+        """``end`` if its sliding windows can go on from there, else the last checkpoint before from which they can, or 0."""
+        if self.sequence is None or (cache := self._stage.window_cache(self.layers)) is None:
+            return end
+        places = (at for at in (end, *self.window_checkpoints.positions) if at <= end)
+        return max((at for at in places if cache.holds(self.sequence, at)), default=0)
 
     def reserve(self, tokens: int) -> None:
         self._wanted = max(self._wanted, tokens)
@@ -135,6 +149,9 @@ class LlamaState:
         return 0 if self.sequence is None else self._stage.charge_for(self.have)
 
     def copy_from(self, source: LlamaState, tokens: int) -> None:
+        wanted, tokens = tokens, source.window_reach(tokens)
+        self.window_checkpoints = source.window_checkpoints.up_to(tokens)
+        self.window_checkpoints.branch = wanted if tokens < wanted else 0
         self._stage.begin_with(self, source, source.have if self._stage.checkpoints else tokens)
         self.have, self.log_from, self.checkpoints = tokens, source.log_from, list(source.checkpoints)
         self.guessed = source.guessed.up_to(tokens)
@@ -198,7 +215,7 @@ class LlamaStage:
             fewest, most = _RECURRENT_SESSIONS
             sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
-        self._cell_bytes = max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes
+        self._cost = TokenCost(max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes)
         planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end)) if facts.survey else 0
         self._state_bytes = (sessions + _SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
         self._sessions, self._kv_bytes = sessions, kv_bytes
@@ -212,6 +229,8 @@ class LlamaStage:
         self._backend = CpuBackend(threads)
         self._own_graphs = not gpu and tensors_are_known()
         self._skips_layers = self._own_graphs and self.packs and not self._uncut
+        window = window_of(metadata) if self._own_graphs and not precise else None
+        self._window = window if window and window.bytes_in(layers) else None
         settings = SegmentSettings(
             metadata,
             gpu,
@@ -223,10 +242,16 @@ class LlamaStage:
             repacked,
             precise,
             lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
+            self._window.span if self._window else 0,
         )
         inner = set() if self._skips_layers else {cut for cut in cuts if layers.start < cut < layers.end}
         edges = [layers.start, *sorted(inner), layers.end]
         self._segments = Segments(folder, edges, settings, progress)
+        self._budget: WindowBudget | None = None
+        if self._window and (cache := self._segments.first.windows):  # layers with one are never cut into segments
+            self._cost = TokenCost.split(self._cost.lasting_bytes, self._window.bytes_in(layers), cache.span)
+            self._most_cells = self._cells_in(kv_bytes)
+            self._budget = WindowBudget(self._segments.first.pool, cache, self._cost, kv_bytes)
         self.entered = layers.start  # where a session last began within the layers
         self._sequences = Sequences(range(GONE + 1, settings.sequences - 1), self._segments.forget)
         self.layer_ms_1 = self.layer_ms_64 = 0.0
@@ -253,11 +278,12 @@ class LlamaStage:
     def charge_for(self, tokens: int) -> int:
         """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
         the budget bounds their number too."""
-        return max(-(-tokens * self._kv_bytes // (self._most_cells - SPARE_CELLS)), self._kv_bytes // self._sessions)
+        longest = self._cost.of(self._most_cells - SPARE_CELLS)
+        return max(-(-self._cost.of(tokens) * self._kv_bytes // longest), self._kv_bytes // self._sessions)
 
     def _cells_in(self, kv_bytes: int) -> int:
         budget = max(kv_bytes - self._state_bytes, kv_bytes // 4)  # `measure` warns if that is beyond the budget
-        return max(_FEWEST_CELLS, pool_cells(budget // self._cell_bytes))
+        return max(_FEWEST_CELLS, self._cost.cells_in(budget))
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
@@ -269,6 +295,8 @@ class LlamaStage:
     def resize_kv(self, kv_bytes: int) -> None:
         self._kv_bytes, self._most_cells = kv_bytes, self._cells_in(kv_bytes)
         self._segments.limit(self._most_cells)
+        if self._budget:
+            self._budget.resize(kv_bytes)
         self._keep_limit()
 
     def _keep_limit(self) -> None:
@@ -317,6 +345,9 @@ class LlamaStage:
             for together in self._passes(items):
                 for item in together if self.checkpoints else ():
                     self._prepare_return(item, alone=len(together) == 1)
+                for item in together if self._budget else ():
+                    item.state.window_checkpoints.before_pass(item.start, item.prompt_len)
+                self._slide([item.state for item in together], sum(item.n for item in together))
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -465,16 +496,23 @@ class LlamaStage:
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         return [
-            (segment.format.widths.get(block, 0), segment.format.snapshot_bytes.get(block, 0))
+            (segment.widths.get(block, 0), segment.format.snapshot_bytes.get(block, 0))
             for segment in self._segments
             for block in segment.blocks_of(layers)
         ]
+
+    def windows(self, layers: LayerRange) -> dict[int, int]:
+        if not (self._window and self._budget):
+            return {}
+        return {layer: self._window.span for layer in self._window.layers if layer in layers}
 
     def is_finite(self, rows: StateRows, /) -> bool:
         singles = (np.frombuffer(values, np.float32) for values in (rows.log, *rows.snapshots))
         return all_finite(rows.planes, "fp16") and all(np.isfinite(values).all() for values in singles)
 
     def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
+        if cache := self.window_cache(part):
+            end = cache.stretch_end(state.sequence, start, end)
         planes = []
         for segment in self._segments_of(part):
             by_block = segment.read(state.sequence, start, end)
@@ -492,19 +530,23 @@ class LlamaStage:
         return [states.get(block, b"") for segment, states in found for block in segment.blocks_of(state.layers)]
 
     def reach(self, state: LlamaState, end: int) -> int:
-        """`worker.copies.RecurrentStage.reach`."""
+        if not self.checkpoints:
+            return state.window_reach(min(end, state.have))
         return state.have if end >= state.have and not state.overshot else state.checkpointed(end)
 
     def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
         sequence, start = self._sequence(state), state.have
         try:
             for rows in parts:
+                self._slide([state], rows.n)
                 for segment in self._segments_of(state.layers):
                     segment.write(sequence, state.layers, rows, end)
                 if rows.log:
                     state.log(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
                 else:
                     state.log_from = rows.start + rows.n
+            if state.window_reach(end) < end:
+                raise Busy("full: the copy's sliding windows have given way")
         except BaseException:
             state.cut_back(start)
             raise
@@ -518,15 +560,20 @@ class LlamaStage:
 
     @property
     def pool_bytes(self) -> int:
-        return self._state_bytes + self._cell_bytes * max(segment.pool.cells for segment in self._segments)
+        cells = max(segment.pool.cells for segment in self._segments)
+        return self._state_bytes + self._cost.lasting_bytes * cells + (self._budget.cache_bytes if self._budget else 0)
 
     def shrink(self) -> None:
         self._sequences.tidy()
         for segment in self._segments:
             segment.pool.shrink()
+        if self._budget:
+            self._budget.shrink()
 
     def _reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
         """Make room for a text and a quarter more. A pool that grows later stalls the answer: 0.5 s at 4,096 cells of SmolLM2."""
+        if self._budget:
+            self._budget.make_room(tokens - have, max(0, min(tokens, self._cost.kept) - have))
         for segment in self._segments_of(layers):
             segment.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
@@ -541,6 +588,17 @@ class LlamaStage:
         if checkpoint is not None:
             for segment in self._segments:
                 segment.pool.resume(checkpoint.sequence, sequence)
+
+    def window_cache(self, layers: LayerRange) -> WindowCache | None:
+        """The cache that drops what has left a sliding window, if some of ``layers`` use one."""
+        return self._segments.first.windows if self._window and self._window.bytes_in(layers) else None
+
+    def _slide(self, states: Sequence[LlamaState], rows: int) -> None:
+        """Drop what these sessions' windows have left behind, and make room for ``rows`` more."""
+        if self._budget and (cache := self._segments.first.windows):
+            for state in states:
+                cache.slide(self._sequence(state), state.window_checkpoints.positions)
+            self._budget.make_room(rows, min(rows, self._cost.kept))
 
     def _prepare_return(self, item: Item, *, alone: bool) -> None:
         """Before a pass: keep what its session needs to come back here. A checkpoint moves the session's state, which a batch
@@ -565,7 +623,7 @@ class LlamaStage:
         if source.sequence is not None:
             sequence = self._sequence(state)
             for segment in self._segments:
-                segment.pool.share(source.sequence, sequence, tokens)
+                segment.share(source.sequence, sequence, tokens)
 
     def _sequence(self, state: LlamaState) -> int:
         """The session's sequence number, assigned with its first rows."""
@@ -613,6 +671,9 @@ class LlamaStage:
             == 1,
             f"{other} (tensors): batches and long conversations are slower; {cure}": not (self._own_graphs or gpu),
             f"{other} (buffers): long conversations are slower; {cure}": not (buffers_are_known() or gpu),
+            "llama.cpp computes this model's sliding windows in a way of its own, so they keep all tokens": bool(
+                self._window and not self._budget
+            ),
             no_copies(why := self._why_no_copies): bool(why),
         }
         return [warning for warning, applies in found.items() if applies]

@@ -86,6 +86,12 @@ class ArrayStage:
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         return [(2 * heads * width * WIRE_BYTES[self._wire], 0) for heads, width in self._stage.kv_shapes(layers)[0]]
 
+    def windows(self, _layers: LayerRange, /) -> dict[int, int]:
+        return {}
+
+    def reach(self, state: Any, end: int) -> int:
+        return min(end, int(state.have))
+
     def is_finite(self, rows: StateRows, /) -> bool:
         return all_finite([*rows.planes, rows.log], self._wire)
 

@@ -48,6 +48,10 @@ class CopyingStage(Stage, StateFormat, Protocol):
         """Append consecutive parts, up to position ``end``. Raises Busy."""
         ...
 
+    def reach(self, state: Any, end: int) -> int:
+        """The last position up to ``end`` from which the session can go on. Not all can, with recurrent or windowed layers."""
+        ...
+
     def expect(self, layers: LayerRange, tokens: int) -> None:
         """A session of this length may be restored: do now what would delay that."""
         ...
@@ -58,10 +62,6 @@ class RecurrentStage(Protocol):
 
     def snapshots(self, state: Any, position: int) -> Sequence[Bytes]:
         """The recurrent state of each of the session's layers, at a position that `reach` has given."""
-        ...
-
-    def reach(self, state: Any, end: int) -> int:
-        """The last position up to ``end`` whose recurrent state the session has."""
         ...
 
 
@@ -145,7 +145,7 @@ class WorkerCopies:
             raise NeedRows(0)
         stage, position = cast(RecurrentStage, self._stage), ask.position
         if position not in found.snapshots:
-            position = stage.reach(found.state, min(position, found.final))
+            position = self._stage.reach(found.state, min(position, found.final))
         if ask.layer >= ask.part.end:
             return Exported(position, b"", ask.layer)
         if not position:
@@ -162,19 +162,18 @@ class WorkerCopies:
     def _restore(self, ask: Restore, now: float) -> int:
         own = self._sessions.get(ask.session, ask.layers)
         start = held = min(ask.start, own.state.have) if own else 0
-        if own and self._stage.checkpoints:
-            start = cast(RecurrentStage, self._stage).reach(own.state, start)
+        if own:
+            start = self._stage.reach(own.state, start)
         source = self._sessions.get(ask.source, ask.layers) if ask.running else None
         copy = self.store.get(ask.source)
 
         def reach(end: int) -> int:
-            if source and self._stage.checkpoints:
-                return cast(RecurrentStage, self._stage).reach(source.state, end)
-            return min(end, source.state.have) if source else copy.reach(ask.layers, start, end) if copy else 0
+            return self._stage.reach(source.state, end) if source else copy.reach(ask.layers, start, end) if copy else 0
 
         end = reach(ask.end)
-        if not self._stage.splits_blocks:  # the rest of a block would round differently
-            end = reach(ask.schedule.floor(end, self._stage.block_rows))
+        # The rest of a block would round differently.
+        while not self._stage.splits_blocks and (whole := ask.schedule.floor(end, self._stage.block_rows)) < end:
+            end = reach(whole)
         if end <= held:
             return 0
         if ask.foreign:

@@ -5,6 +5,9 @@ number of bytes for every position (its keys and values). A recurrent layer has 
 large, so they travel in pieces of their own, a few layers at a time, and count once all layers have one. What the bytes
 mean is up to the engine; `EngineInfo.layout` names it.
 
+A layer with a sliding window needs only its latest positions. A piece has no planes for such layers if its sender has dropped
+those positions, and the store drops them too when memory is short. An engine that keeps every position refuses such a piece.
+
 Copies are plain bytes beside the engine's own memory. Every piece is checked here before it is stored, so an engine's library
 never reads a size, type or position that a peer chose. Errors: BadTensor for a piece that fails a check, Busy without room.
 """
@@ -21,6 +24,7 @@ from msgspec import Struct, msgpack
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
+from meshd.kv_budget import REWIND_TOKENS
 from meshd.links.codec import Position, unpack_untrusted
 from meshd.vocabulary import LayerRange, SessionId
 
@@ -64,6 +68,10 @@ class StateFormat(Protocol):
         """For each layer, the bytes of one position in its plane, and those of its snapshot."""
         ...
 
+    def windows(self, layers: LayerRange, /) -> dict[int, int]:
+        """Those of ``layers`` that keep only a sliding window, each with its span."""
+        ...
+
     def is_finite(self, rows: StateRows, /) -> bool:
         """Whether all values are finite: a NaN could reach other sessions through a shared pool."""
         ...
@@ -94,10 +102,60 @@ class _Column:
 
 
 @dataclass(slots=True)
+class _WindowPlane:
+    """The plane of a layer that attends to ``span`` positions: the ``stretches`` of it that are here, in order."""
+
+    width: int
+    span: int
+    stretches: list[_Column] = field(default_factory=list)
+
+    def extend(self, start: int, end: int, data: Bytes) -> None:
+        if data:
+            if not self.stretches or self.stretches[-1].end < start:
+                self.stretches.append(_Column(self.width, start, start))
+            self.stretches[-1].extend(start, end, data)
+
+    def reach(self, start: int, end: int) -> int:
+        """The last position up to ``end`` whose window it completes for a session that has ``start`` positions, or 0."""
+        ends = ((each.first, min(end, each.end)) for each in self.stretches)
+        return max((at for first, at in ends if first <= max(start, at - self.span + 1) and first < at), default=0)
+
+    def needed_from(self, end: int) -> int:
+        """The first position that is of use to a session which goes on at ``end``."""
+        first = max((each.first for each in self.stretches if each.first < end), default=0)
+        return max(first, end - self.span - REWIND_TOKENS)
+
+    def read(self, start: int, end: int) -> memoryview:
+        """Empty unless all these positions are here."""
+        found = (each.read(start, end) for each in self.stretches if each.first <= start and end <= each.end)
+        return next(found, memoryview(b""))
+
+    def up_to(self, end: int) -> _WindowPlane:
+        return _WindowPlane(self.width, self.span, [each.up_to(end) for each in self.stretches if each.first < end])
+
+    def reopen(self, first: int, end: int) -> int:
+        """The position from which it lacks rows, in a copy of positions ``[first, end)``."""
+        if self.reach(first, end) == end:
+            return end
+        start = max(first, end - self.span + 1)
+        self.stretches = [each for each in self.stretches if each.first <= start]
+        return start
+
+    def slide(self) -> None:
+        """Keep only the latest window."""
+        del self.stretches[:-1]
+        for last in self.stretches:
+            first = self.needed_from(last.end)
+            del last.data[: (first - last.first) * self.width]
+            last.first = first
+
+
+@dataclass(slots=True)
 class Copy:
-    """What a standby has of one session."""
+    """What a standby has of one session. For a layer in ``windows``, ``planes`` only counts the positions."""
 
     planes: dict[int, _Column] = field(default_factory=dict)  # by layer
+    windows: dict[int, _WindowPlane] = field(default_factory=dict)
     logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
     recurrent: set[int] = field(default_factory=set)
     ended_at: float = math.inf
@@ -113,6 +171,9 @@ class Copy:
         if len(columns) < len(layers) or any(column.first > start for column in columns):
             return 0
         end = min(end, *(column.end for column in columns))
+        windows = [window for layer, window in self.windows.items() if layer in layers]
+        while (least := min((window.reach(start, end) for window in windows), default=end)) < end:
+            end = least
         if self.recurrent.isdisjoint(range(layers.start, layers.end)):
             return end
         return max((at for at in self._whole_snapshots(layers) if at <= end), default=0)
@@ -134,14 +195,25 @@ class Copy:
         """Positions ``[start, end)``, in order. Every part has the snapshots at ``end``."""
         columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
         snapshots = [column.snapshots.get(end, b"") for column in columns]
-        step = max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, sum(column.width for column in columns)))
-        for at in range(start, end, step):
-            to = min(end, at + step)
-            logged = log.read(at, to) if log and log.first <= at and to <= log.end else memoryview(b"")
-            yield StateRows(at, to - at, [column.read(at, to) for column in columns], logged, snapshots)
+        windows = {layer: window for layer, window in self.windows.items() if layer in layers}
+        latest = [windows.get(layer, column) for layer, column in enumerate(columns, layers.start)]
+        edge = max([start, *(window.needed_from(end) for window in windows.values())])
+        for first, last, planes in ((start, edge, columns), (edge, end, latest)):
+            step = max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, sum(plane.width for plane in planes)))
+            for at in range(first, last, step):
+                to = min(last, at + step)
+                logged = log.read(at, to) if log and log.first <= at and to <= log.end else memoryview(b"")
+                yield StateRows(at, to - at, [plane.read(at, to) for plane in planes], logged, snapshots)
+
+    def slide(self) -> None:
+        """Drop what has left the sliding windows."""
+        for window in self.windows.values():
+            window.slide()
+        self.measure()
 
     def measure(self) -> None:
-        columns = (*self.planes.values(), *self.logs.values())
+        stretches = (stretch for window in self.windows.values() for stretch in window.stretches)
+        columns = (*self.planes.values(), *self.logs.values(), *stretches)
         self.nbytes = sum(len(column.data) + sum(map(len, column.snapshots.values())) for column in columns)
 
 
@@ -210,10 +282,14 @@ class CopyStore:
         copy = self._copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
         base, cut = self._copies.get(ask.base or ask.session, copy), ask.base == ask.session
+        spans = self._form.windows(ask.layers)
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
             if cut or layer not in copy.planes or not copy.planes[layer].end:
                 shared = base.planes.get(layer)
-                copy.planes[layer] = shared.up_to(ask.shared) if shared else _Column(width, ask.first, ask.first)
+                empty = _Column(0 if layer in spans else width, ask.first, ask.first)
+                copy.planes[layer] = shared.up_to(ask.shared) if shared else empty
+                if layer in spans:
+                    copy.windows[layer] = base.windows.get(layer, _WindowPlane(width, spans[layer])).up_to(ask.shared)
             if snapshot:
                 copy.recurrent.add(layer)
         if ask.layers.end in base.logs and (cut or ask.layers.end not in copy.logs):
@@ -222,7 +298,10 @@ class CopyStore:
         if not self._make_room(0):
             del self._copies[ask.session]
             raise Busy("no room for a copy")
-        return min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
+        end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
+        end = min([end, *(copy.windows[layer].reopen(copy.planes[layer].first, end) for layer in spans)])
+        copy.measure()
+        return end
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is ``ask.start``."""
@@ -237,8 +316,10 @@ class CopyStore:
         columns = [copy.planes[layer] for layer in numbers]
         if any(column.end < rows.start for column in columns):
             raise BadTensor(f"a piece from position {rows.start} leaves a gap in its copy")
-        for column, plane in zip(columns, rows.planes, strict=True):
-            column.extend(rows.start, end, plane)
+        for layer, column, plane in zip(numbers, columns, rows.planes, strict=True):
+            column.extend(rows.start, end, plane if column.width else b"")
+            if window := copy.windows.get(layer):
+                window.extend(rows.start, end, plane)
         if rows.log:
             log = copy.logs.get(ask.layers.end)
             if log is None or log.end < rows.start:
@@ -266,7 +347,10 @@ class CopyStore:
             self._copies.popitem()
 
     def _make_room(self, more: int) -> bool:
-        """Ended copies and the cache give way together, the least recently used first."""
+        """What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first."""
+        for copy in self._copies.values():
+            if copy.windows and self.used_bytes + more > self._room():
+                copy.slide()
         while self._copies and self.used_bytes + more > self._room():
             session, oldest = min(self._copies.items(), key=lambda item: item[1].ended_at)
             if self._reclaim(more, oldest.ended_at):
@@ -288,9 +372,11 @@ class CopyStore:
         start = rows.start if rows.n else ask.start
         if (piece.model, piece.session, piece.layers, start) != (self._model, ask.session, ask.layers, ask.start):
             raise BadTensor("a piece of another model, layout, session, range or position")
+        whole, spans = [rows.n * width for width, _ in sizes], self._form.windows(ask.layers)
+        dropped = [0 if layer in spans else size for layer, size in enumerate(whole, ask.layers.start)]
         if (
             bool(rows.n) == any(rows.snapshots)
-            or [len(plane) for plane in rows.planes] != [rows.n * width for width, _ in sizes]
+            or [len(plane) for plane in rows.planes] not in (whole, dropped)
             or len(rows.snapshots) not in (0, len(sizes))
             or any(len(snapshot) not in (0, size) for snapshot, (_, size) in zip(rows.snapshots, sizes, strict=False))
             or len(rows.log) not in (0, rows.n * self._form.log_bytes)

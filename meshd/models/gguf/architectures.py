@@ -19,6 +19,7 @@ import msgspec
 
 from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
+from meshd.kv_budget import SlidingWindow
 from meshd.vocabulary import LayerRange
 
 Metadata = Mapping[str, Any]
@@ -91,7 +92,8 @@ class Survey:
 
 
 PLANNED_STATES: Final = 13
-"""So many recurrent states of a surveyed model count as its weights, because the engine allocates them at its start."""
+"""So many recurrent states of a model count as its weights, because the engine allocates them at its start."""
+WINDOW_KEY: Final = "attention.sliding_window"
 
 _SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`
 _WINDOWED: Final = "attention.sliding_window_pattern"
@@ -154,14 +156,24 @@ def windowed_layers(metadata: Metadata) -> list[int]:
     if (survey := metadata.get(_SURVEY)) is not None:
         return list(survey.windowed)
     usual = architecture_of(metadata).window
-    declared = usual and _own(metadata, "attention.sliding_window")
+    declared = usual and _own(metadata, WINDOW_KEY)
     return _marked(_own(metadata, _WINDOWED) or usual, layer_count(metadata)) if declared else []
 
 
 def attention_span(metadata: Metadata) -> int:
     """The tokens in a sliding window; 0 without one."""
     survey = metadata.get(_SURVEY)
-    return int(_own(metadata, "attention.sliding_window") or 0 if survey is None else survey.span)
+    return int(_own(metadata, WINDOW_KEY) or 0 if survey is None else survey.span)
+
+
+def window_of(metadata: Metadata) -> SlidingWindow | None:
+    """The model's sliding window, if the engine can drop what has left it. That takes a window which the file sets, and no
+    recurrent layers."""
+    windowed = windowed_layers(metadata)
+    if not windowed or recurrent_layers(metadata) or _own(metadata, WINDOW_KEY) != (span := attention_span(metadata)):
+        return None
+    sizes = tuple(2 * cached_values(metadata, [layer]) for layer in range(layer_count(metadata)))
+    return SlidingWindow(span, tuple(windowed), sizes)
 
 
 def attention_layers(metadata: Metadata) -> list[int]:
