@@ -24,7 +24,7 @@ from meshd.models import backup, repair_log
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.files import Progress, disk_errors, forget_cached
-from meshd.models.projector import PROJECTOR_FILE, has_projector
+from meshd.models.sidecars import sidecars_of
 from meshd.models.spec import open_folder
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, stored_name
@@ -118,9 +118,10 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
             repair_log.append(path, "repaired", report.damaged, "its source")
             report.damaged = []
         stored.checkpoint.refuse_damaged()
-        if manifest.projector and (path / PROJECTOR_FILE).exists() and not has_projector(path, manifest.projector):
-            report.damaged = [PROJECTOR_FILE]
-            raise LocalError("a node fetches a projector again only when it starts")
+        for sidecar, wanted in sidecars_of(manifest).items():
+            if (path / sidecar.file).exists() and not sidecar.is_in(path, wanted):
+                report.damaged = [sidecar.file]
+                raise LocalError(f"a node fetches a {sidecar} again only when it starts")
     discarded = any(QSPEC_FILE in entry.names for entry in restored)
     if discarded and can_record(manifest.spec.dtype) and stored.held() == (manifest.spec.whole,):
         record(path, progress=progress, draft=store.qspec_draft(manifest.spec.digest))

@@ -27,8 +27,8 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.manifest import read_manifest
-from meshd.models.projector import has_projector
+from meshd.models.manifest import SidecarRecord, read_manifest
+from meshd.models.sidecars import Sidecar
 from meshd.models.spec import tensors_of
 from meshd.models.store import LocalModel
 from meshd.sharing.fetch import Fetcher
@@ -63,19 +63,21 @@ class Weights:
         except MeshdError as error:
             await self._from_source(served, layers, lacking, error)
 
-    async def ensure_projector(self, served: LocalModel, progress: Callable[[float], None]) -> None:
-        """Return when the model's projector is in its folder, undamaged."""
-        folder, record = served.folder, served.projector
-        if folder is None or record is None or await trio.to_thread.run_sync(has_projector, folder, record):
+    async def ensure_sidecar(
+        self, served: LocalModel, sidecar: Sidecar, record: SidecarRecord, progress: Callable[[float], None]
+    ) -> None:
+        """Return when that file is in the model's folder, undamaged."""
+        folder = served.folder
+        if folder is None or await trio.to_thread.run_sync(sidecar.is_in, folder, record):
             return
         try:
-            await self._fetcher.projector(served.spec.digest, folder, progress)
+            await self._fetcher.sidecar(sidecar, served.spec.digest, folder, progress)
         except MeshdError as error:
             if self._pull is None or isinstance(error, StoreFull | StateError):
                 raise
             with suppress(LocalError):
-                await self._pull(stored_name(served.spec.name), LayerRange(0, 1))
-            if not await trio.to_thread.run_sync(has_projector, folder, record):
+                await self._pull(stored_name(served.spec.name), sidecar.layer_of(served.spec))
+            if not await trio.to_thread.run_sync(sidecar.is_in, folder, record):
                 raise
 
     async def _from_source(

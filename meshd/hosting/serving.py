@@ -33,6 +33,7 @@ from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.names import find_model
+from meshd.models.sidecars import PROJECTOR
 from meshd.models.store import LocalModel, ModelStore
 from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import Capability, LayerRange, NodeId, NodeStatus, stored_name
@@ -325,7 +326,7 @@ class ServingService:
         if served.local is None or served.local.projector is None or served.projector:
             return
         try:
-            await weights.ensure_projector(served.local, progress)
+            await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
         except MeshdError as error:
             served.no_projector = f"this node lacks the model's projector, so it encodes no pictures: {error.message}"
             self._log.emit("failed", level="warning", reason=served.no_projector)

@@ -82,9 +82,8 @@ class HubGguf:
 def open_hub_gguf(repository: HubRepository, tag: str, folder: Path) -> HubGguf:
     """The GGUF that ``tag`` means. ``folder`` gets the beginning of each of its parts, and a file for each of the small tensors
     that every stage needs."""
-    names = repository.gguf_models()[repository.choose_gguf(tag)]
-    files = {folder / PurePosixPath(name).name: repository.require(name) for name in names}
-    model = _open(repository, files)
+    found = open_hub_files(repository, repository.gguf_models()[repository.choose_gguf(tag)], folder)
+    model, files = found.model, found.files
     tensors = list(model.tensors)
     for number, tensor in enumerate(tensors):
         if is_shared(tensor):
@@ -94,15 +93,17 @@ def open_hub_gguf(repository: HubRepository, tag: str, folder: Path) -> HubGguf:
     return HubGguf(replace(model, tensors=tuple(tensors)), files)
 
 
-def _open(repository: HubRepository, files: Mapping[Path, RemoteFile]) -> Gguf:
+def open_hub_files(repository: HubRepository, names: Sequence[str], folder: Path) -> HubGguf:
+    """The GGUF whose parts are ``names``. ``folder`` gets the beginning of each."""
+    files = {folder / PurePosixPath(name).name: repository.require(name) for name in names}
     first, sizes = next(iter(files)), {path: remote.size_bytes for path, remote in files.items()}
     for size in _HEADER_BYTES:
         for path, remote in files.items():
             with path.open("ab") as file:
                 file.writelines(repository.stream(remote, file.tell(), min(size, remote.size_bytes)))
         with contextlib.suppress(ModelRefused):
-            return open_gguf(first, sizes)
-    return open_gguf(first, sizes)  # raises the parse error
+            return HubGguf(open_gguf(first, sizes), files)
+    return HubGguf(open_gguf(first, sizes), files)  # raises the parse error
 
 
 # --- downloading tensors ----------------------------------------------------------------------------------------------

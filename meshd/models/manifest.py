@@ -48,8 +48,8 @@ class TensorRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class ProjectorRecord:
-    """The file that turns pictures into the model's rows (`projector.py`). The digest does not cover it."""
+class SidecarRecord:
+    """An optional file of a model (`sidecars.py`). The digest does not cover it."""
 
     sha256: str
     size_bytes: int
@@ -65,8 +65,9 @@ class Manifest:
     tokenizer_sha256: str
     tensors: Mapping[str, TensorRecord]
     revision: str = ""  # the hub's commit, where the model came from there
-    projector: ProjectorRecord | None = None
+    projector: SidecarRecord | None = None
     survey: Survey | None = None
+    draft_head: SidecarRecord | None = None
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -175,7 +176,8 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             tokenizer_sha256=_text(document["tokenizer_sha256"]),
             tensors={name: _record(name, entry) for name, entry in document["tensors"].items()},
             revision=_text(document.get("revision", "")),
-            projector=_projector(document["projector"]) if "projector" in document else None,
+            projector=_sidecar(document, "projector"),
+            draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
@@ -230,10 +232,13 @@ def _record(name: str, entry: Mapping[str, Any]) -> TensorRecord:
     return TensorRecord(file, _text(entry["dtype"]), tuple(_natural(size) for size in entry["shape"]), sha256)
 
 
-def _projector(entry: Mapping[str, Any]) -> ProjectorRecord:
+def _sidecar(document: Mapping[str, Any], key: str) -> SidecarRecord | None:
+    if key not in document:
+        return None
+    entry = document[key]
     if len(_text(entry["sha256"])) != 64:
-        raise ValueError("the projector has a damaged record")
-    return ProjectorRecord(entry["sha256"], _natural(entry["size_bytes"]))
+        raise ValueError(f"the {key} has a damaged record")
+    return SidecarRecord(entry["sha256"], _natural(entry["size_bytes"]))
 
 
 def _text(value: Any) -> str:

@@ -37,6 +37,7 @@ from meshd.models.checkpoint import (
     write_index,
 )
 from meshd.models.digest import damaged_tensors, make_manifest, verify_small_files
+from meshd.models.draft_head_sources import DraftHeadSource
 from meshd.models.files import Progress, disk_errors
 from meshd.models.gguf.architectures import SECTION, Survey
 from meshd.models.gguf.convert import convert_gguf
@@ -48,7 +49,7 @@ from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_search import about
 from meshd.models.hub_tensors import HubGguf, fetch_layers, find_places, open_hub_gguf
-from meshd.models.manifest import MANIFEST_FILE, ProjectorRecord, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.manifest import MANIFEST_FILE, SidecarRecord, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.names import find_model, is_imported, without_host
 from meshd.models.other_stores import OLLAMA, FoundModel, find_elsewhere
 from meshd.models.projector_sources import ProjectorSource
@@ -236,9 +237,9 @@ def _pull(
             accept(
                 source.kind == "gguf" or bool(source.tag or source.mixture), _weight_bytes(source, repository, store)
             )
-        # The hub is asked about a stored model only for a revision, such as @main.
-        projectors = ProjectorSource(source, repository, store, tell, warn)
-        held = held and projectors.complete(held, layers, looks_for_new=looks_for_new)
+        # The hub is asked for a stored model's projector only with a revision, such as @main.
+        for kind, looks in ((ProjectorSource, looks_for_new), (DraftHeadSource, looks_for_new or not reuse)):
+            held = held and kind(source, repository, store, tell, warn).complete(held, layers, looks_for_new=looks)
         if held is None or variant is not None:
             source = replace(source, name=variant.name) if variant is not None and variant.name else source
             held = _whole(
@@ -324,12 +325,16 @@ def _whole(
         else:
             filled = _fill(source, origin, store, folder, tell=tell, settle=settle)
             source = source if origin is None else replace(source, revision=origin.commit)
+        repository = origin if isinstance(origin, HubRepository) else None
         if isinstance(origin, StoredModel) and mmproj is None:
             projector = origin.manifest.projector
         else:
-            repository = origin if isinstance(origin, HubRepository) else None
             projector = ProjectorSource(source, repository, store, tell, warn).bring(folder, folder, mmproj)
-        _finish(source, folder, filled, tell, record, projector=projector)
+        if isinstance(origin, StoredModel):
+            draft_head = origin.manifest.draft_head
+        else:
+            draft_head = DraftHeadSource(source, repository, store, tell, warn).bring(folder, folder)
+        _finish(source, folder, filled, tell, record, projector=projector, draft_head=draft_head)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(_PACKAGED):
             return store.install(folder, source.name)
@@ -585,14 +590,15 @@ def _finish(
     tell: Progress,
     record: Record | None,
     *,
-    projector: ProjectorRecord | None,
+    projector: SidecarRecord | None,
+    draft_head: SidecarRecord | None,
 ) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
     origin = f"{source.kind}:{Path(source.place).name}"
     manifest = make_manifest(folder, source.name, origin, tell, filled.hashes, survey=filled.survey)
     remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
-    write_manifest(folder, replace(manifest, revision=revision, projector=projector))
+    write_manifest(folder, replace(manifest, revision=revision, projector=projector, draft_head=draft_head))
     opened = open_folder(folder)
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0

@@ -38,7 +38,7 @@ from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
-from meshd.models.manifest import MANIFEST_FILE, Manifest, ProjectorRecord, as_dtype, read_manifest
+from meshd.models.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
 from meshd.models.names import find_model, nearest_model, without_host
 from meshd.models.projector import with_projector
 from meshd.models.spec import ModelFolder, open_folder
@@ -104,8 +104,9 @@ class LocalModel:
     rehearsal: HashModel | None = None
     quantisation: str | None = None
     stride: int = 1  # ranges begin at multiples of this
-    projector: ProjectorRecord | None = None
+    projector: SidecarRecord | None = None
     embedder: EmbedderSpec | None = None
+    draft_head: SidecarRecord | None = None
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -117,6 +118,7 @@ class LocalModel:
             stride=model.stride,
             projector=model.manifest.projector,
             embedder=model.embedder,
+            draft_head=model.manifest.draft_head,
         )
 
     @property

@@ -16,7 +16,7 @@ from meshd import user_text
 from meshd.errors import UsageError
 from meshd.models.checkpoint import INDEX_FILE
 from meshd.models.hub import SMALL_FILES
-from meshd.models.projector import PROJECTOR_FILE
+from meshd.models.sidecars import SIDECARS
 from meshd.models.store import StoredModel
 from meshd.models.tokenizer_json import TEMPLATE_FILE
 from meshd.vocabulary import is_model_name
@@ -55,8 +55,8 @@ def share_files(model: StoredModel, folder: Path) -> dict[str, str]:
     for name in (*SMALL_FILES, INDEX_FILE):
         if (model.path / name).is_file():
             shutil.copyfile(model.path / name, folder / name)
-    projector = [PROJECTOR_FILE] if (model.path / PROJECTOR_FILE).is_file() else []
-    for name in {*projector, *(record.file for record in model.manifest.tensors.values())}:
+    sidecars = [file for file in SIDECARS if (model.path / file).is_file()]
+    for name in {*sidecars, *(record.file for record in model.manifest.tensors.values())}:
         try:
             os.link(model.path / name, folder / name)
         except (OSError, AttributeError):  # Termux's Python lacks the function

@@ -27,11 +27,11 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.incoming_projector import IncomingProjector
+from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
-from meshd.models.projector import PROJECTOR_FILE
 from meshd.models.qspec import QspecFile
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of
+from meshd.models.sidecars import Sidecar
 from meshd.models.spec import dissect
 from meshd.models.store import LocalModel, ModelStore, StoredModel, second_name
 from meshd.sharing.messages import (
@@ -106,18 +106,18 @@ class Fetcher:
             shard, _ = await self._begin_with_theirs(digest, await self._proven(digest, await self._offers(digest)))
             return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
-    async def projector(self, digest: str, folder: Path, progress: Progress) -> None:
-        """Fetch the projector that the manifest in ``folder`` names."""
+    async def sidecar(self, sidecar: Sidecar, digest: str, folder: Path, progress: Progress) -> None:
+        """Fetch a sidecar file that the manifest in ``folder`` names."""
         async with self._one_at_a_time:
-            incoming = await trio.to_thread.run_sync(IncomingProjector, self._store, folder)
+            incoming = await trio.to_thread.run_sync(IncomingSidecar, self._store, folder, sidecar)
             await trio.to_thread.run_sync(self._store.require_room, incoming.lacking_bytes)
-            error: MeshdError = ModelNotFound("no neighbour has the model's projector")
+            error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
             for group in _to_ask(self._roster.directory, digest):
                 offers = await self._ask(group, digest)
                 sources = [
-                    PeerSource(node, frozenset({PROJECTOR_FILE}))
+                    PeerSource(node, frozenset({sidecar.file}))
                     for node, offer in offers
-                    if offer.projector == incoming.sha256
+                    if incoming.sha256 in offer.sidecars
                 ]
                 transfer = Transfer(
                     incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar

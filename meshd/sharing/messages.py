@@ -27,6 +27,7 @@ PIECE_BYTES: Final = 256 << 10
 PART_TENSORS_CAP: Final = 128
 _PART_BODY_CAP: Final = 256 << 10
 _RANGES_CAP: Final = 32
+_SIDECARS_CAP: Final = 16
 
 _Companion = Annotated[
     str, Meta(pattern=rf"\A({'|'.join(map(re.escape, COMPANIONS))})\Z")
@@ -53,7 +54,7 @@ class ShareOffer(Payload, frozen=True):
 
     KIND = "manifest"
     BODY = "manifest"
-    SPARSE = ("rehearsal", "projector")
+    SPARSE = ("rehearsal", "sidecars")
 
     name: str
     dtype: str
@@ -61,7 +62,7 @@ class ShareOffer(Payload, frozen=True):
     files: dict[_Companion, Annotated[int, Meta(ge=0, le=COMPANION_CAP_BYTES)]]
     manifest: bytes
     rehearsal: str = ""
-    projector: str = ""  # the hash of the one that it has
+    sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()  # the hashes of those that it has
 
     def __post_init__(self) -> None:
         if not is_model_name(self.name) or self.name != stored_name(self.name):

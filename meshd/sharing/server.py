@@ -23,8 +23,8 @@ from meshd.models import backup, repair_log
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
 from meshd.models.digest import hash_tensor
 from meshd.models.manifest import MANIFEST_FILE, format_of
-from meshd.models.projector import PROJECTOR_FILE, as_tensor
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
+from meshd.models.sidecars import SIDECARS, sidecars_of
 from meshd.models.store import ModelStore, StoredModel
 from meshd.sharing.messages import (
     PIECE_BYTES,
@@ -119,9 +119,9 @@ class ShareServer:
 
     async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
         for index, (name, offset) in enumerate(parts):
-            if name == PROJECTOR_FILE and (record := shelf.model.manifest.projector):
+            if (sidecar := SIDECARS.get(name)) and (record := sidecar.record_in(shelf.model.manifest)):
                 await self._give_tensor(
-                    shelf.model, as_tensor(record), record.sha256, offset=offset, stream=stream, index=index
+                    shelf.model, sidecar.as_tensor(record), record.sha256, offset=offset, stream=stream, index=index
                 )
                 continue
             tensor = shelf.tensors.get(name)
@@ -145,7 +145,7 @@ class ShareServer:
             # A resumed tensor that is refused is asked for again from its beginning.
             if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
                 self._damaged.add(key)
-                if tensor.name != PROJECTOR_FILE:  # that one is checked and fetched again with the first layer
+                if tensor.name not in SIDECARS:  # those are checked and fetched again with their layer
                     await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
             await self._give(stream, index, at, data)
             at += len(data)
@@ -180,7 +180,7 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 
 def _offer_of(shelf: _Shelf) -> ShareOffer:
-    path, record = shelf.model.path, shelf.model.manifest.projector
+    path, sidecars = shelf.model.path, sidecars_of(shelf.model.manifest)
     sizes = {name: (path / name).stat().st_size for name in COMPANIONS if (path / name).is_file()}
     name, _, dtype = shelf.model.name.partition("@")
     return ShareOffer(
@@ -189,5 +189,5 @@ def _offer_of(shelf: _Shelf) -> ShareOffer:
         held=shelf.held,
         files={name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES},
         manifest=read_capped(path / MANIFEST_FILE, JSON_CAP_BYTES),
-        projector=record.sha256 if record and (path / PROJECTOR_FILE).is_file() else "",
+        sidecars=tuple(record.sha256 for sidecar, record in sidecars.items() if (path / sidecar.file).is_file()),
     )

@@ -25,7 +25,7 @@ from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.links.interface import Links, Stream
-from meshd.models.incoming_projector import IncomingProjector
+from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.sharing.messages import (
     PART_TENSORS_CAP,
@@ -83,7 +83,7 @@ class Transfer:
 
     def __init__(
         self,
-        shard: IncomingShard | TensorRepair | IncomingProjector,
+        shard: IncomingShard | TensorRepair | IncomingSidecar,
         wanted: Sequence[WantedTensor],
         base: str,
         links: Links,

@@ -18,11 +18,11 @@ import gguf
 import pytest
 
 from meshd.inference.llama_engine.devices import shared_library
-from meshd.inference.llama_engine.slices import Part, write_gguf
 from meshd.install import bootstrap
 from meshd.install.downloads import Downloads
 from meshd.install.llama import SOURCE
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.writer import Part, write_gguf
 from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import BYTES, CONTROL
 

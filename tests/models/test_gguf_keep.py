@@ -15,11 +15,12 @@ import trio
 
 from meshd.cli import run
 from meshd.errors import ModelNotFound, ModelRefused
-from meshd.inference.llama_engine.slices import slice_of, write_gguf
+from meshd.inference.llama_engine.slices import slice_of
 from meshd.links.interface import Message
 from meshd.models.backup import BACKUP_FILE
 from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.writer import write_gguf
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore, StoredModel

@@ -58,10 +58,13 @@ def tiny_gguf(
     file_type: int | None = None,
     temperature: float | None = None,
     pre: str = "smollm",
+    draft_head: str = "",
+    calm: float = 1.0,
     template: str = "{% for m in messages %}{{ m.content }}{% endfor %}",
 ) -> Path:
     """Write one. ``kind`` is a type of tensors, or a mixture of K-quants (which these widths allow for some tensors only).
-    ``factors``: with scaled rotary frequencies, as Llama 3 and Phi have them."""
+    ``factors``: with scaled rotary frequencies, as Llama 3 and Phi have them. ``draft_head``: "within" the file, or "alone" as in
+    an ``mtp-`` file. With ``calm`` below 1 a token mostly follows from the last, so that the head is often right."""
     if kind in MIXTURES:
         draft = tiny_gguf(
             path.with_suffix(".f16"),
@@ -79,7 +82,9 @@ def tiny_gguf(
         writer.add_file_type(file_type)
     if temperature is not None:
         writer.add_sampling_temp(temperature)
-    writer.add_block_count(layers)
+    writer.add_block_count(layers + bool(draft_head))
+    if draft_head:
+        writer.add_nextn_predict_layers(1)
     writer.add_context_length(4096)
     writer.add_embedding_length(HIDDEN)
     writer.add_feed_forward_length(FEED)
@@ -100,17 +105,9 @@ def tiny_gguf(
     writer.add_bos_token_id(1)
     writer.add_eos_token_id(2)
     writer.add_chat_template(template)
-    source, wanted = np.random.default_rng(seed), gguf.GGMLQuantizationType[kind]
-    for name, shape in _shapes(architecture, layers, heads, tied=tied).items():
-        values = source.standard_normal(shape, dtype=np.float32)
-        if len(shape) == 1 or name.endswith(("bias", "conv1d.weight", "ssm_a")):
-            values = values * np.float32(0.1) + np.float32(0 if name.endswith("bias") else 1)
-            writer.add_tensor(name, values * np.float32(_scale(architecture, name)))
-        else:
-            values *= np.float32(2.0 if name == "token_embd.weight" else 1.5 * shape[-1] ** -0.5)
-            if shape[0] == len(TOKENS):
-                values[: len(CONTROL)] *= np.float32(0.1)  # so that no answer ends early
-            writer.add_tensor(name, gguf.quants.quantize(values, wanted), raw_dtype=wanted)
+    shapes = _shapes(architecture, 0 if draft_head == "alone" else layers, heads, tied=tied)
+    shapes |= _draft_head(architecture, layers, heads) if draft_head else {}
+    _add_tensors(writer, architecture, shapes, gguf.GGMLQuantizationType[kind], seed=seed, calm=calm)
     if factors and architecture == "phi3":
         writer.add_rope_scaling_orig_ctx_len(2048)
         writer.add_tensor("rope_factors_short.weight", np.linspace(1, 2, WIDTH // 2, dtype=np.float32))
@@ -122,6 +119,24 @@ def tiny_gguf(
     writer.write_tensors_to_file()
     writer.close()
     return path
+
+
+def _add_tensors(writer, architecture, shapes, kind, *, seed, calm):
+    source = np.random.default_rng(seed)
+    for name, shape in shapes.items():
+        values = source.standard_normal(shape, dtype=np.float32)
+        if len(shape) == 1 or name.endswith(("bias", "conv1d.weight", "ssm_a")):
+            values = values * np.float32(0.1) + np.float32(0 if name.endswith("bias") else 1)
+            writer.add_tensor(name, values * np.float32(_scale(architecture, name)))
+            continue
+        values *= np.float32(2.0 if name == "token_embd.weight" else 1.5 * shape[-1] ** -0.5)
+        if name.startswith("blk."):
+            values *= np.float32(calm)
+        if name.endswith("eh_proj.weight"):  # it passes the last token on
+            values = 0.1 * values + 2 * np.eye(*shape, dtype=np.float32)
+        if shape[0] == len(TOKENS):
+            values[: len(CONTROL)] *= np.float32(0.1)  # so that no answer ends early
+        writer.add_tensor(name, gguf.quants.quantize(values, kind), raw_dtype=kind)
 
 
 def _describe(writer, architecture, layers):
@@ -182,6 +197,12 @@ def _shapes(architecture: str, layers: int, heads: int, *, tied: bool) -> dict[s
         for number in range(layers)
         for name, shape in (OTHER_LAYERS.get(architecture) or _layer(architecture, number, heads)).items()
     }
+
+
+def _draft_head(architecture: str, layers: int, heads: int) -> dict[str, tuple[int, ...]]:
+    own = {"eh_proj": (HIDDEN, 2 * HIDDEN), "enorm": (HIDDEN,), "hnorm": (HIDDEN,)}
+    block = _layer(architecture, 3, heads) | {f"nextn.{name}.weight": shape for name, shape in own.items()}
+    return {f"blk.{layers}.{name}": shape for name, shape in block.items()}
 
 
 def _layer(kind: str, number: int, heads: int) -> dict[str, tuple[int, ...]]:

@@ -3,9 +3,9 @@
 import pytest
 
 from meshd.errors import ModelRefused
-from meshd.models.incoming_projector import IncomingProjector
-from meshd.models.projector import PROJECTOR_FILE, record_of
+from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.pull import pull
+from meshd.models.sidecars import PROJECTOR, record_of
 from meshd.models.store import ModelStore
 from meshd.models.variant import Variant
 from tests.models.hub_server import Hub
@@ -35,7 +35,7 @@ def test_one_beside_the_file_is_added_without_changing_the_digest_and_counts_as_
     record = record_of(tiny_projector(file.with_name(name)))
     seeing, _ = pulled(file, store)
     assert (blind.manifest.projector, seeing.manifest.projector) == (None, record)
-    assert record_of(seeing.path / PROJECTOR_FILE) == record
+    assert record_of(seeing.path / PROJECTOR.file) == record
     assert seeing.manifest.spec == blind.manifest.spec
     assert seeing.spec.layer_bytes[0] > blind.spec.layer_bytes[0] + record.size_bytes
 
@@ -61,7 +61,7 @@ def test_the_user_may_name_one_and_another_name_for_the_model_keeps_it(file, sto
         pulled(file, store, variant=Variant(mmproj=file))
     pulled(file, store, variant=Variant(mmproj=given), reuse=True)
     model, _ = pulled(file, store, variant=Variant(name="other"), reuse=True)
-    assert model.manifest.projector == record_of(model.path / PROJECTOR_FILE) == record_of(given)
+    assert model.manifest.projector == record_of(model.path / PROJECTOR.file) == record_of(given)
 
 
 def test_the_best_of_a_repository_is_taken_and_a_damaged_one_is_fetched_again(file, store):
@@ -71,20 +71,20 @@ def test_the_best_of_a_repository_is_taken_and_a_damaged_one_is_fetched_again(fi
     with Hub(file.parent).running() as hub:
         model, _ = pulled("org/name", store, endpoint=hub.endpoint)
         assert model.manifest.projector == record_of(best)
-        (model.path / PROJECTOR_FILE).write_bytes(b"rot")
+        (model.path / PROJECTOR.file).write_bytes(b"rot")
         pulled(model.name, store, endpoint=hub.endpoint)
-    assert record_of(model.path / PROJECTOR_FILE) == record_of(best)
+    assert record_of(model.path / PROJECTOR.file) == record_of(best)
 
 
 def test_a_transfer_from_neighbours_resumes_and_installs_only_the_right_bytes(file, store):
     data = tiny_projector(file.with_name("mmproj-F16.gguf")).read_bytes()
     model, _ = pulled(file, store)
-    (model.path / PROJECTOR_FILE).unlink()
+    (model.path / PROJECTOR.file).unlink()
     with pytest.raises(ModelRefused, match="came damaged"):
-        IncomingProjector(store, model.path).write(PROJECTOR_FILE, 0, data[::-1])
-    assert not IncomingProjector(store, model.path).write(PROJECTOR_FILE, 0, data[:100])
-    assert not (model.path / PROJECTOR_FILE).exists()
-    incoming = IncomingProjector(store, model.path)
+        IncomingSidecar(store, model.path, PROJECTOR).write(PROJECTOR.file, 0, data[::-1])
+    assert not IncomingSidecar(store, model.path, PROJECTOR).write(PROJECTOR.file, 0, data[:100])
+    assert not (model.path / PROJECTOR.file).exists()
+    incoming = IncomingSidecar(store, model.path, PROJECTOR)
     assert incoming.wanted()[0].have_bytes == 100
-    assert incoming.write(PROJECTOR_FILE, 100, data[100:])
-    assert (model.path / PROJECTOR_FILE).read_bytes() == data
+    assert incoming.write(PROJECTOR.file, 100, data[100:])
+    assert (model.path / PROJECTOR.file).read_bytes() == data

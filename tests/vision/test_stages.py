@@ -13,7 +13,6 @@ from meshd.chain.steps import pack_ids
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import stage as stage_module
 from meshd.inference.llama_engine.projector import Projector
-from meshd.inference.llama_engine.slices import Part, write_gguf
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.pictures import Picture, place_pictures
 from meshd.inference.text.messages import Pixels
@@ -21,7 +20,8 @@ from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.rows import embedded_untrusted
 from meshd.inference.worker.stage import Item
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.projector import PROJECTOR_FILE
+from meshd.models.gguf.writer import Part, write_gguf
+from meshd.models.sidecars import PROJECTOR
 from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import HIDDEN, TOKENS, stored, tiny_gguf
 from tests.vision.tiny import KINDS, library_answer, noise, tiny_projector
@@ -67,7 +67,7 @@ def test_the_logits_are_those_of_the_library(tmp_path, monkeypatch, architecture
     monkeypatch.setattr(stage_module, "tensors_are_known", lambda: own_graphs)  # a GPU's way
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=8, kind="F32")
     folder = stored(source, tmp_path / "m")
-    projector = tiny_projector(folder / PROJECTOR_FILE, KINDS[architecture])
+    projector = tiny_projector(folder / PROJECTOR.file, KINDS[architecture])
     answer, wanted = library_answer(source, projector, "<__media__>".join(TEXTS), IMAGES, 4)
     ids, pictures = prompt_of(folder)
     error = np.abs(logits_of(folder, ids, pictures, answer) - wanted).max()
@@ -97,7 +97,7 @@ def test_a_model_that_runs_only_whole_sees_as_the_library_does(tmp_path):
     source = with_per_layer_inputs(plain, tmp_path / "tiny.gguf")
     folder = stored(source, tmp_path / "m")
     answer, wanted = library_answer(
-        source, tiny_projector(folder / PROJECTOR_FILE), "<__media__>".join(TEXTS), IMAGES, 4
+        source, tiny_projector(folder / PROJECTOR.file), "<__media__>".join(TEXTS), IMAGES, 4
     )
     assert np.abs(logits_of(folder, *prompt_of(folder), answer, [(0, 8)]) - wanted).max() < 0.01 * wanted.std()
 
@@ -112,6 +112,6 @@ def test_a_model_that_runs_only_whole_sees_as_the_library_does(tmp_path):
 )
 def test_a_projector_that_does_not_fit_is_refused_with_the_cause(tmp_path, architecture, projector, why):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=4), tmp_path / "m")
-    tiny_projector(folder / PROJECTOR_FILE, **projector)
+    tiny_projector(folder / PROJECTOR.file, **projector)
     with pytest.raises(ModelRefused, match=why):
         Projector(folder, 1).project(pixels_of(IMAGES[0]), rows=True)

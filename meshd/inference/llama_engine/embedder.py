@@ -28,12 +28,13 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.library import VERSION, Model, describe, widen
 from meshd.inference.llama_engine.relative_bias import RelativeBias
-from meshd.inference.llama_engine.slices import Part, slice_of
+from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.weights import loading_warnings
 from meshd.inference.pooling import TokenInput, probe_inputs
 from meshd.inference.worker import messages
 from meshd.kv_budget import tokens_held
 from meshd.models.gguf.embedder import ENCODERS, POOLING_TYPES, EmbedderSpec, HeadStep
+from meshd.models.gguf.writer import Part
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter
 

@@ -22,14 +22,14 @@ import numpy as np
 from meshd.errors import CallerError, EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.library import LOG_CALLBACK, last_error, load_model, start
-from meshd.inference.llama_engine.slices import Part, write_gguf
 from meshd.inference.pictures import MAX_PICTURE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.text.messages import Pixels, Projected
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pictures
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.manifest import read_facts, read_manifest
-from meshd.models.projector import PROJECTOR_FILE
+from meshd.models.sidecars import PROJECTOR
 
 _GRID_ROWS: Final = (
     1024  # of a picture whose size decides; llama.cpp allows Qwen 4,096, which takes a processor minutes
@@ -43,7 +43,7 @@ class Projector:
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._mtmd = mtmd = import_mtmd()
-        metadata, about = read_facts(folder).values, open_gguf(folder / PROJECTOR_FILE).metadata
+        metadata, about = read_facts(folder).values, open_gguf(folder / PROJECTOR.file).metadata
         kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
         if fault := why_no_pictures(metadata, kind):
             raise ModelRefused(fault)
@@ -60,7 +60,7 @@ class Projector:
         if self._grid:
             options.image_max_tokens = _GRID_ROWS
         stand_in = _stand_in(self._width, list(marks), grid=self._grid)
-        self._handle = mtmd.mtmd_init_from_file(bytes(folder / PROJECTOR_FILE), stand_in, options)
+        self._handle = mtmd.mtmd_init_from_file(bytes(folder / PROJECTOR.file), stand_in, options)
         if not self._handle or not mtmd.mtmd_support_vision(self._handle):
             raise ModelRefused(f"llama.cpp does not load the model's projector ({kind}): {last_error()}")
 

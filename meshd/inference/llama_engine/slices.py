@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import struct
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -19,9 +18,6 @@ from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
-
-import gguf
-import numpy as np
 
 from meshd import system
 from meshd.dtypes import GGUF
@@ -40,6 +36,7 @@ from meshd.models.gguf.architectures import (
     text_only,
 )
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
+from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
@@ -49,40 +46,8 @@ Widen = Callable[[bytes, IntEnum], Any]
 """Dequantises blocks to a float32 array."""
 
 STAND_IN_TOKENS: Final = 32
-_ALIGNMENT: Final = 32
 _PIECE_BYTES: Final = 256 << 10  # widened, a piece still fits the processor's cache
 _SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
-
-_SCALARS: Final = {
-    "UINT8": "<B",
-    "INT8": "<b",
-    "UINT16": "<H",
-    "INT16": "<h",
-    "UINT32": "<I",
-    "INT32": "<i",
-    "UINT64": "<Q",
-    "INT64": "<q",
-    "FLOAT32": "<f",
-    "FLOAT64": "<d",
-    "BOOL": "<?",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Part:
-    """One tensor of a slice, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros.
-    ``place``: the file and the offset at which the store has these very bytes."""
-
-    name: str
-    kind: IntEnum
-    shape: tuple[int, ...]
-    pieces: Callable[[], Iterable[Any]] | None
-    place: tuple[Path, int] | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        values, size = BLOCKS[self.kind]
-        return int(np.prod(self.shape, dtype=np.int64)) // values * size
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,48 +192,3 @@ def _widened(part: Part, widen: Widen) -> Part:
         return part
 
     return replace(part, kind=f32, place=None, pieces=lambda: (widen(data, part.kind) for data in pieces()))
-
-
-def write_gguf(
-    path: Path, metadata: Mapping[str, tuple[str, Any]], parts: list[Part], progress: Callable[[float], None]
-) -> None:
-    """A GGUF of version 3. (The ``gguf`` package's writer leaves no holes.)"""
-    head = bytearray(struct.pack("<4sIQQ", b"GGUF", 3, len(parts), len(metadata)))
-    for key, (kind, value) in metadata.items():
-        head += _text(key) + _typed(kind, value)
-    offset = 0
-    for part in parts:
-        head += _text(part.name) + struct.pack("<I", len(part.shape))
-        head += struct.pack(f"<{len(part.shape)}Q", *reversed(part.shape)) + struct.pack("<IQ", part.kind, offset)
-        offset += _aligned(part.size_bytes)
-    with path.open("wb") as file:
-        file.write(head)
-        at = _aligned(len(head))
-        for part in parts:
-            file.seek(at)
-            for piece in part.pieces() if part.pieces is not None else ():
-                file.write(piece)
-            at += _aligned(part.size_bytes)
-            progress(at / (_aligned(len(head)) + offset))
-        file.truncate(at)
-
-
-def _aligned(size: int) -> int:
-    return -(-size // _ALIGNMENT) * _ALIGNMENT
-
-
-def _text(text: str) -> bytes:
-    data = text.encode()
-    return struct.pack("<Q", len(data)) + data
-
-
-def _typed(kind: str, value: Any) -> bytes:
-    number = gguf.GGUFValueType[kind]
-    if isinstance(value, list):
-        items = b"".join(_bare(kind, item) for item in value)
-        return struct.pack("<IIQ", gguf.GGUFValueType.ARRAY, number, len(value)) + items
-    return struct.pack("<I", number) + _bare(kind, value)
-
-
-def _bare(kind: str, value: Any) -> bytes:
-    return _text(str(value)) if kind == "STRING" else struct.pack(_SCALARS[kind], value)

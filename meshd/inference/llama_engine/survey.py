@@ -22,11 +22,12 @@ import msgspec
 
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.llama_engine.ggml import tensors_are_known
-from meshd.inference.llama_engine.slices import GgufSlice, Part, cut_slice, without_tokenizer
+from meshd.inference.llama_engine.slices import GgufSlice, cut_slice, without_tokenizer
 from meshd.inference.llama_engine.trace import traced
 from meshd.inference.llama_engine.weights import can_fill
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
 from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part
 from meshd.models.spec import dissect
 from meshd.vocabulary import LayerRange
 

@@ -12,7 +12,7 @@ from gguf import TokenType
 from tokenizers import AddedToken
 
 from meshd.inference.llama_engine.library import Vocabulary
-from meshd.inference.llama_engine.slices import write_gguf
+from meshd.models.gguf.writer import write_gguf
 
 
 class LibraryTokenizer:

@@ -32,7 +32,8 @@ from meshd import device
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.devices import shared_library
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
-from meshd.inference.llama_engine.slices import GgufSlice, Part
+from meshd.inference.llama_engine.slices import GgufSlice
+from meshd.models.gguf.writer import Part
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 

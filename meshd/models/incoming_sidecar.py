@@ -1,4 +1,4 @@
-"""Receives a model's projector from neighbours, as `shard.IncomingShard` receives tensors. Blocking.
+"""Receives a model's sidecar file from neighbours, as `shard.IncomingShard` receives tensors. Blocking.
 
 Errors: ModelRefused for bytes that are not those of the manifest, StoreFull, StateError.
 """
@@ -11,22 +11,22 @@ from meshd import system
 from meshd.errors import ModelRefused
 from meshd.models.files import disk_errors
 from meshd.models.manifest import read_manifest
-from meshd.models.projector import PROJECTOR_FILE, record_of
 from meshd.models.shard import WantedTensor
+from meshd.models.sidecars import Sidecar, record_of
 from meshd.models.store import ModelStore
 
 
-class IncomingProjector:
-    """The projector of the model in ``folder``. What has come stays on disk, so a transfer resumes."""
+class IncomingSidecar:
+    """A sidecar file of the model in ``folder``. What has come stays on disk, so a transfer resumes."""
 
-    def __init__(self, store: ModelStore, folder: Path) -> None:
+    def __init__(self, store: ModelStore, folder: Path, sidecar: Sidecar) -> None:
         with disk_errors(folder):
             self.manifest = read_manifest(folder)
-        if self.manifest.projector is None:
-            raise ModelRefused(f"{self.manifest.spec.name} has no projector")
-        self._record, self._folder = self.manifest.projector, folder
+        if (record := sidecar.record_in(self.manifest)) is None:
+            raise ModelRefused(f"{self.manifest.spec.name} has no {sidecar}")
+        self._record, self._folder = record, folder
         self.sha256 = self._record.sha256
-        self._part = store.partial(f"projector {self.sha256}") / PROJECTOR_FILE
+        self._part = store.partial(f"{sidecar} {self.sha256}") / sidecar.file
 
     @property
     def lacking_bytes(self) -> int:
@@ -35,7 +35,7 @@ class IncomingProjector:
         return max(self._record.size_bytes - have, 1)
 
     def wanted(self) -> list[WantedTensor]:
-        return [WantedTensor(PROJECTOR_FILE, self._record.size_bytes, self._record.size_bytes - self.lacking_bytes)]
+        return [WantedTensor(self._part.name, self._record.size_bytes, self._record.size_bytes - self.lacking_bytes)]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
         """As `IncomingShard.write`. The last bytes install the file."""
@@ -49,6 +49,6 @@ class IncomingProjector:
                 self._part.unlink()
                 raise ModelRefused(f"{name} came damaged: its SHA-256 is not the manifest's")
             system.flush(self._part)
-            system.replace(self._part, self._folder / PROJECTOR_FILE)
+            system.replace(self._part, self._folder / self._part.name)
             self._part.parent.rmdir()
         return True

@@ -1,0 +1,96 @@
+"""A pull brings the model's own draft head along, and keeps it beside the digest."""
+
+from dataclasses import replace
+
+import pytest
+
+from meshd.models import backup
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.manifest import write_manifest
+from meshd.models.pull import pull
+from meshd.models.sidecars import DRAFT_HEAD, record_of
+from meshd.models.store import ModelStore
+from meshd.models.variant import Variant
+from meshd.vocabulary import LayerRange
+from tests.models.hub_server import Hub
+from tests.models.tiny_gguf import tiny_gguf
+
+
+@pytest.fixture
+def store(tmp_path):
+    return ModelStore.under(tmp_path / "state")
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "files").mkdir()
+    return tmp_path / "files" / "Tiny-1B-Q8_0.gguf"
+
+
+def write(path, draft_head="", architecture="qwen35", layers=4):
+    return tiny_gguf(path, architecture, layers=layers, draft_head=draft_head)
+
+
+def pulled(source, store, **options):
+    told = []
+    return pull(str(source), store, quantised=True, warn=told.append, **options), " ".join(told)
+
+
+def has_head(model):
+    return model.manifest.draft_head == record_of(model.path / DRAFT_HEAD.file)
+
+
+def test_the_block_within_a_file_is_stored_bit_for_bit_and_another_name_keeps_it(file, store):
+    model, told = pulled(write(file, "within"), store, reuse=True)
+    block = {each.name: b"".join(each.pieces()) for each in open_gguf(file).tensors if each.name.startswith("blk.4.")}
+    kept = {f"blk.4.{each.name}": b"".join(each.pieces()) for each in open_gguf(model.path / DRAFT_HEAD.file).tensors}
+    assert (kept, told) == (block, "")
+    assert not block.keys() & model.manifest.tensors.keys()
+    assert has_head(model)
+    assert has_head(pulled(file, store, variant=Variant(name="other"), reuse=True)[0])
+
+
+def test_one_beside_the_file_is_added_without_changing_the_digest(file, store):
+    plain, _ = pulled(write(file), store)
+    write(file.with_name("mtp-Tiny-1B-Q8_0.gguf"), "alone")
+    model, _ = pulled(file, store)
+    assert plain.manifest.draft_head is None
+    assert has_head(model)
+    assert replace(model.manifest, draft_head=None) == plain.manifest
+
+
+@pytest.mark.parametrize(
+    ("make", "why"),
+    [
+        (lambda path: write(path, "alone", "qwen3next"), "belongs to another model"),
+        (lambda path: write(path, "alone", layers=8), "no draft head for a model of this size"),
+        (lambda path: path.write_bytes(b"<html>"), "a web page"),
+    ],
+)
+def test_one_that_does_not_fit_is_left_out_with_the_cause(file, store, make, why):
+    make(file.with_name("mtp-Tiny-1B-Q8_0.gguf"))
+    write(file.with_name("mtp-Other-1B-Q8_0.gguf"), "alone")
+    model, told = pulled(write(file), store)
+    assert model.manifest.draft_head is None
+    assert why in told
+
+
+@pytest.mark.parametrize("within", [True, False])
+def test_a_model_from_the_hub_gets_it_by_a_new_pull_and_the_last_layer_fetches_it_again(file, store, within):
+    pytest.importorskip("huggingface_hub")
+    write(file, "within" if within else "")
+    if not within:
+        write(file.with_name("mtp-Tiny-1B-Q8_0.gguf"), "alone")
+    with Hub(file.parent).running() as hub:
+        model, _ = pulled("org/name", store, endpoint=hub.endpoint)
+        head = model.path / DRAFT_HEAD.file
+        head.unlink()
+        with backup.changing(model.path):  # as an earlier version has stored it
+            write_manifest(model.path, replace(model.manifest, draft_head=None))
+        assert pulled(model.name, store, endpoint=hub.endpoint)[0].manifest == model.manifest
+        head.unlink()
+        pulled(model.name, store, endpoint=hub.endpoint, layers=LayerRange(0, 3))
+        assert not head.exists()
+        pulled(model.name, store, endpoint=hub.endpoint, layers=LayerRange(3, 4))
+    assert has_head(model)
+    assert pulled(model.name, store, endpoint=hub.endpoint)[0].manifest == model.manifest  # without the hub
