@@ -12,6 +12,7 @@ from meshd.api.fields import Fields
 from meshd.api.notes import Notes
 from meshd.chain.request import Chain, Finished, GenerationRequest
 from meshd.chain.steps import pack_ids
+from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.inference.schedule import Schedule, same_ids
 
 FEW_TOKENS: Final = 8  # not worth a request of their own
@@ -46,7 +47,8 @@ async def _history_request(
         return None
     end, generated = answers[-1][1], pack_ids([*asked.prompt, *tokens])
     same = same_ids(generated, pack_ids(list(ids)))
-    if end - Schedule(len(asked.prompt), asked.answers or ()).shared(Schedule(end + 1, answers), same, 1) <= FEW_TOKENS:
+    held = Schedule(len(asked.prompt), asked.answers or ()).shared(Schedule(end + 1, answers), same, BLOCK_TOKENS)
+    if end - held <= FEW_TOKENS:
         return None
     route = tuple(hop.node_id for hop in report.route)
     prompt = tuple(ids[: end + 1])

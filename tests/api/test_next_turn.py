@@ -1,5 +1,7 @@
 """What a chat's answer asks the room to prepare."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -26,3 +28,19 @@ def test_history_is_prepared_only_where_it_differs_from_what_was_generated(thoug
         return
     assert bytes(request.prompt) == f"user: hi\nassistant: {ANSWER}\n".encode()
     assert (request.answers, request.pinned) == (((20, 20 + len(ANSWER)),), (N1, N2))
+
+
+def test_a_short_answer_is_prepared_where_its_question_must_be_read_again():
+    """The open turn's preamble ended the question's last block. Without it, that block is another one."""
+    turns = replace(HashText(None).template.turns, preambles=(tuple(b"Hm. "),))
+    text = ByteText(template=TemplateFacts(thinks=True, turns=turns))
+    chat = text.chat
+
+    async def with_preamble(*args, **how):
+        return (*await chat(*args, **how), *b"Hm. ")
+
+    text.chat = with_preamble
+    rig = Rig(FakeChain((*ids("Yes."), EOS)), text=text)
+    with official(rig) as api:
+        api.chat.completions.create(model="tiny", messages=HI)
+    assert bytes(trio.run(*rig.chain.next_turns).prompt) == b"user: hi\nassistant: Yes.\n"
