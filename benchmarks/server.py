@@ -34,10 +34,10 @@ CLIENTS = 8
 QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
 TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
 PAUSE_S = 5.0
-# As Qwen's: the open turn gets a block of reasoning, and history has none, so every answer moves.
+# As Qwen's: the open turn gets a thought, and history has none, so every answer moves. SmolLM2 would repeat a <think> for ever.
 THINKING = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content.split('</think>')[-1] }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\n<think>\n\n</think>\n\n{% endif %}"
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content | trim }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\nLet me think. I will answer at length.\n{% endif %}"
 )
 # SmolLM2's own template has no form for calls, so each program would invent its own, and they would read different prompts.
 WITH_TOOLS = (
@@ -174,7 +174,7 @@ class Bench:
 
     def thinking(self):
         """A chat whose history is rendered otherwise than it was generated, against reading only each turn's new tokens."""
-        with self.node(with_template(self.file, "thinking", THINKING)) as ask:
+        with self.node(with_template(self.file, "thought", THINKING)) as ask:
             messages, computed, waits = _story("a glacier"), 0, []
             for turn in range(TURNS):
                 answer = ask(messages, 96)
