@@ -94,6 +94,10 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         text = f"no node serves layers {span(gap)}: no request can be answered"
         if drained := _drained(documents, [gap]):
             yield Finding("missing_layers", "error", text, *_resume(drained))
+        elif listed.get(hive.get("digest")) == "loading":  # the room has the memory
+            text = f"layers {span(gap)} are not loaded yet: no request can be answered yet"
+            remedy = "wait until the devices have shared them out"
+            yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"))
         else:
             yield Finding("missing_layers", "error", text, *_add_replica(documents, gap))
 
@@ -175,6 +179,8 @@ def _resume(drained: Sequence[Document]) -> tuple[str, str, tuple[str, ...]]:
 
 def _single(documents: Documents) -> Iterator[Finding]:
     for each in hangs_on(documents):
+        if not absent({"missing": each["layers"], "loading": documents.hive.get("loading", ())}):
+            continue  # a replica is on its way
         layers = ", ".join(span(pair) for pair in each["layers"])
         text = f"only {each['name']} holds layers {layers}: if it dies, the room cannot answer"
         drained = _drained(documents, each["layers"])

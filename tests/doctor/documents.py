@@ -75,6 +75,7 @@ def findings(
     events: list[dict[str, Any]] | None = None,
     probes: tuple[Probe, ...] = (),
     t: float = 0.0,
+    listed: list[dict[str, Any]] | None = None,
 ) -> list[Finding]:
     """What the doctor says of a room that is healthy but for what is given."""
     me, *others = nodes if nodes is not None else healthy()
@@ -86,5 +87,6 @@ def findings(
         events=events or (),
         probes=probes,
         t=t,
+        listed=listed or (),
     )
     return diagnose(documents)

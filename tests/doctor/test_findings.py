@@ -60,6 +60,18 @@ def test_only_what_nobody_loads_is_missing() -> None:
     )
 
 
+def test_no_device_is_advised_while_a_replica_loads() -> None:
+    single = [[0, 15, "n3"], [15, 30, "n4"]]
+    assert only(findings(of=hive(single=single, loading=HALVES[:1]))).nodes == ("n4",)
+
+
+def test_no_device_is_advised_while_the_room_shares_a_listed_model_out() -> None:
+    room = hive(status="broken: layers 0..30 missing", missing=[[0, 30]])
+    listed = [{"name": "tiny", "digest": room["digest"], "state": "loading", "replicas": 0, "left_out": []}]
+    finding = only(findings(of=room, listed=listed))
+    assert (finding.severity, finding.command) == ("warning", "meshd wait --ready")
+
+
 def test_a_healthy_room_has_no_findings() -> None:
     assert findings(probes=tuple(Probe(f"n{i}", "ok", "ok", 0.4) for i in (2, 3, 4))) == []
 
