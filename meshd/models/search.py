@@ -1,0 +1,94 @@
+"""Finds models by words: in this device's stores, in the catalog and on the hub. Blocking.
+
+The daemon does not load the hub's client. It runs ``python -m meshd.models.search``, which reads words and prints the hub's hits.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from meshd.dtypes import DTYPES
+from meshd.errors import MeshdError
+from meshd.models.catalog import CATALOG, row_of
+from meshd.models.store import ModelStore
+from meshd.models.typed_names import labels, read_typed
+from meshd.vocabulary import MB
+
+MAX_CHARS: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class SearchHit:
+    """A model that was found. ``source`` says where its files are. ``size_mb`` is that of the weights, if it is known."""
+
+    name: str
+    source: str
+    size_mb: int | None
+    engine: str
+    capabilities: Sequence[str]
+
+
+def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
+    """The matching models of meshd's store, and of other programs."""
+    from meshd.models.other_stores import found_models  # noqa: PLC0415 - most daemons never search
+
+    stored = store.models()
+    shown = labels((model.name for model in stored), read_typed(store.root))
+    for model in stored:
+        row, spec = row_of(model.name), model.spec
+        can = [embedder.task] if (embedder := model.embedder) else row.capabilities if row else ["completion"]
+        if _matches(words, model.name, shown[model.name], row.name if row else "", *can):
+            size_mb = _mb(spec.weight_bytes(spec.whole))
+            yield SearchHit(shown[model.name], "this device", size_mb, DTYPES[spec.dtype].engine, can)
+    for other in found_models():
+        row = row_of(other.name)
+        can = row.capabilities if row else []
+        if other.name not in shown and _matches(words, other.name, row.name if row else "", *can):
+            engine = "llama" if other.gguf or {"embedding", "rerank"} & set(can) else "torch"
+            yield SearchHit(other.name, other.owner, _mb(other.size_bytes), engine, can)
+
+
+def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
+    """The matching rows of the catalog. ``gguf``: a short name selects the GGUF where there is a checkpoint too."""
+    for row in CATALOG:
+        if _matches(words, row.name, *row.aliases, row.repository, *row.capabilities):
+            engine = "llama" if gguf or not row.checkpoint_mb else "torch"
+            yield SearchHit(row.name, "catalog", row.size_mb(gguf=gguf), engine, row.capabilities)
+
+
+def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
+    """The hub's matching GGUF repositories. Raises LocalError."""
+    from meshd.models.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
+
+    for model in search_hub(words):
+        tag, size_bytes = model.weights()
+        yield SearchHit(f"{model.id}:{tag}" if tag else model.id, "hub", _mb(size_bytes), "llama", model.capabilities)
+
+
+def followed_by(first: Sequence[SearchHit], more: Sequence[SearchHit]) -> list[SearchHit]:
+    """Both lists, without the further hits whose names are in the first."""
+    names = {hit.name for hit in first}
+    return [*first, *(hit for hit in more if hit.name not in names)]
+
+
+def _matches(words: Sequence[str], *texts: str) -> bool:
+    """Whether each word is in one of the texts. Punctuation is ignored, so ``llama-3.2`` finds ``llama3.2``."""
+    plain = [re.sub(r"[-_:/]", "", text.lower()) for text in (*words, " ".join(texts))]
+    return all(word in plain[-1] for word in plain[:-1])
+
+
+def _mb(size_bytes: int | None) -> int | None:
+    return None if size_bytes is None else -(-size_bytes // MB)
+
+
+if __name__ == "__main__":
+    try:
+        sys.stdout.buffer.write(msgspec.json.encode(list(on_hub(sys.stdin.buffer.read().decode().split()))))
+    except MeshdError as error:
+        sys.exit(error.message)
