@@ -21,6 +21,7 @@ from meshd import system
 from meshd.api import forward
 from meshd.api.app import App
 from meshd.api.message import Response
+from meshd.api.pdf import PdfRoute
 from meshd.api.server import HttpServer
 from meshd.config import Config, load
 from meshd.copies.disk import FOLDER as CACHE_FOLDER
@@ -48,10 +49,13 @@ from meshd.invites.service import InviteService
 from meshd.links.interface import Message, Stream
 from meshd.metrics.instruments import Instruments
 from meshd.models.store import ModelStore
+from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
+from meshd.node.leaving import forget_room
 from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
 from meshd.node.log_file import LogApi, LogCopy
 from meshd.node.model_routes import ModelRoutes
+from meshd.node.model_search import ModelSearch
 from meshd.node.network import BLOCKED, Network
 from meshd.node.room_models import RoomModels
 from meshd.node.status import ThisNode
@@ -159,6 +163,10 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
             await daemon.run(notifier)
             nursery.cancel_scope.cancel()
         upgrades = daemon.upgrades
+        if daemon.devices.removed:
+            forget_room(config.state, config.mesh_key_path)
+            node_key.renew(folder)  # the room may block the old identity, and an invite must still work
+            return None
         if daemon.stopping or (upgrades.on_trial and daemon.anew):  # the daemon that watches a trial goes on
             return None
         if daemon.network.cloned.is_set():
@@ -275,7 +283,12 @@ class Daemon:
             *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
         )
         logs = LogApi(roster, self.network.links, config.state)
-        self.app = App(self.node, more_routes=[*routes, *logs.routes()], on_demand=models)
+        self.devices = DeviceControl(
+            roster, self.network.links, self.node, config=config, restart=partial(self.invite_api.start_over, anew=True)
+        )
+        search = ModelSearch(self.node.directory, self.store, config=config)
+        routes += [*logs.routes(), *self.devices.routes(), *search.routes(), *PdfRoute().routes()]
+        self.app = App(self.node, more_routes=routes, on_demand=models)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)
 
@@ -285,6 +298,7 @@ class Daemon:
         # Inbound streams are dispatched on the kind of their first message, up to the first dot. Other kinds are a model's.
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "gossip": self.network.gossip.serve,
+            "device": self.devices.serve,
             "routes": self.route_share.serve,
             "http": partial(forward.take_over, self.app),
             "engine": self.engines.serve,

@@ -61,6 +61,7 @@ DAEMON_MUST_NOT_LOAD = [
     "tokenizers",
     "llguidance",
     "PIL",
+    "pypdf",
     "prometheus_client",
     "http.client",
     "urllib.request",

@@ -24,7 +24,6 @@ from meshd.errors import LocalError, NotFound, NotReady, UsageError
 from meshd.identity.state_folder import LOG_FILE, naming_the_folder
 from meshd.install import shell
 from meshd.install.services.choice import installed
-from meshd.upgrade import consent
 
 UNNUMBERED: Final = "0.1.0"  # the releases before upgrades, which also cannot restart into another installation
 _FOLLOW_S: Final = 0.5
@@ -135,16 +134,14 @@ def restart_own(folder: Path) -> None:
 
 def leave(state: StateDir = None) -> None:
     """Leave the room: end this device's node, and forget the room's key, addresses and list of models. Downloads stay."""
-    from meshd.invites.service import FILE as INVITES
-    from meshd.room_list.service import FILE as ROOM_MODELS
+    from meshd.node.leaving import forget_room, require_own_key
 
     folder = state_dir(state)
     key = background.settings(folder, ["--insecure-lan"]).mesh_key_path  # it opens no port
     if not key.exists():
         typer.echo("this device is in no room: it has no mesh key")
         return
-    if key.parent.resolve() != folder.resolve():
-        raise LocalError(f"the setting mesh_key names {key}, which others may use too: remove that setting first")
+    require_own_key(folder, key)
     service = installed(folder)
     with reported():
         if service is not None:
@@ -153,9 +150,7 @@ def leave(state: StateDir = None) -> None:
         if service is not None:
             service.uninstall()
     background.stop(folder)
-    with naming_the_folder(folder):
-        for path in (key, *(folder / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, consent.FILE))):
-            path.unlink(missing_ok=True)
+    forget_room(folder, key)
     at_boot = ", and no longer starts at boot" if service else ""
     typer.echo(f"this device has left the room{at_boot}; its models stay, and `meshd join LINK` brings it back")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from meshd import user_text
 from meshd.errors import StateError
+from meshd.identity.state_folder import write_whole
 from meshd.vocabulary import NodeId, is_node_id
 
 _log = logging.getLogger(__name__)
@@ -52,6 +53,16 @@ class BlockList:
         except user_text.Unreadable as error:
             raise StateError(f"block list {self._path}: {error}") from error
         return self._barred
+
+    def add(self, node_id: NodeId) -> None:
+        """Bar a node. The other lines stay as they are. Raises StateError."""
+        if node_id in self.read():
+            return
+        try:
+            before = user_text.read(self._path) if self._path.exists() else ""
+            write_whole(self._path, f"{before.rstrip()}\n{node_id}\n".lstrip().encode())
+        except OSError as error:
+            raise StateError(f"block list {self._path} cannot be written: {error.strerror or error}") from error
 
 
 def _parse(path: Path, text: str) -> frozenset[NodeId]:

@@ -169,11 +169,14 @@ class InviteApi:
         return json_response({"revoked": count, "unreached": unreached})
 
     async def _start_over(self, request: Request, _writer: Writer) -> Response:
-        anew = read_json(request.body.strip() or b"{}").flag("anew")
+        self.start_over(anew=read_json(request.body.strip() or b"{}").flag("anew"))
+        return json_response({"state": "draining"})
+
+    def start_over(self, *, anew: bool) -> None:
+        """Begin this node's restart. Raises LocalError if its settings cannot be read."""
         self._reload()
         self.anew = anew
         self.restart.set()
-        return json_response({"state": "draining"})
 
     # --- for newcomers ------------------------------------------------------------------------------------------------
 

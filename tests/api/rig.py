@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 import trio
 
-from meshd.api.app import App
+from meshd.api.app import App, Route
 from meshd.api.connection import HttpLimits
 from meshd.api.guards import Guards
 from meshd.api.node import ApiNode, NodeFacts
@@ -91,6 +91,7 @@ class Rig:
     pass_on: Any = None
     vision: Any = None
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
+    routes: list[Route] = field(default_factory=list)  # beyond the application's own
     calls: list[str] = field(default_factory=list)
 
     def node(self) -> ApiNode:
@@ -123,7 +124,7 @@ def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None 
     ready: Queue[tuple[HttpServer, trio.lowlevel.TrioToken] | BaseException] = Queue()
 
     async def main() -> None:
-        server = HttpServer(App(rig.node(), guards), await listen([LOOPBACK]), limits)
+        server = HttpServer(App(rig.node(), guards, more_routes=rig.routes), await listen([LOOPBACK]), limits)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
             ready.put((server, trio.lowlevel.current_trio_token()))

@@ -1,0 +1,169 @@
+"""``POST /admin/device``: drain, resume, restart or remove any device of the room, from any node.
+
+The node that is asked checks the caller's right, and sends an order over the link, which only members can use. No order carries
+code or settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ClassVar, Final, Literal
+
+import trio
+
+from meshd.api.app import Route
+from meshd.api.fields import read_json
+from meshd.api.guards import Right, key_refused
+from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.node import ApiNode
+from meshd.config import Config
+from meshd.directory import Member, Roster
+from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, NotFound, NotReady, PeerError
+from meshd.identity.block_list import BlockList
+from meshd.links.codec import HexNodeId, Packed
+from meshd.links.interface import Links, Message, Stream
+from meshd.node.leaving import forget_room, require_own_key
+from meshd.node.network import BLOCKED
+from meshd.vocabulary import BARRED, NodeId, NodeStatus
+
+ASK_S: Final = 5.0
+_PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+_UNNUMBERED: Final = "0.1.0"  # the first of these releases would take an order for a step of an answer
+_UNKNOWN_KIND: Final = "unknown stream kind"  # how a node refuses a kind of stream that is newer than it
+
+OrderKind = Literal["drain", "resume", "restart", "leave", "block"]
+_ACTIONS: Final[dict[str, OrderKind]] = {"drain": "drain", "resume": "resume", "restart": "restart", "remove": "leave"}
+
+
+class DeviceOrder(Packed, frozen=True):
+    """What a node is to do: to itself, or with ``block`` to ``node``. It sends the order back when it has begun."""
+
+    KIND: ClassVar[str] = "device.order"
+
+    action: OrderKind
+    node: HexNodeId
+
+
+class DeviceControl:
+    """``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room."""
+
+    def __init__(
+        self, roster: Roster, links: Links, node: ApiNode, *, config: Config, restart: Callable[[], None]
+    ) -> None:
+        self._roster, self._links, self._node, self._config, self._restart = roster, links, node, config, restart
+        self.removed = False
+
+    def routes(self) -> list[Route]:
+        """Return the routes for the API's table."""
+        return [Route("POST", "/admin/device", Right.ADMIN, self._post)]
+
+    # --- giving orders ------------------------------------------------------------------------------------------------
+
+    async def _post(self, request: Request, _writer: Writer) -> Response:
+        fields, directory = read_json(request.body), self._roster.directory
+        if (action := _ACTIONS.get(fields.text("action"))) is None:
+            raise CallerError(f"action must be one of {', '.join(_ACTIONS)}", param="action")
+        if (member := directory.find(asked := fields.text("node"))) is None:
+            known = ", ".join(map(directory.label, directory.members))
+            raise NotFound(f"the room has no node {asked[:80]!r}; it has {known}", param="node")
+        if action == "leave" and not request.proven:
+            raise key_refused(
+                "this system cannot tell who calls, so removing a device needs `meshd dashboard` or the key"
+            )
+        name, unreached = directory.label(member.node_id), []
+        if _is_reachable(member):
+            await self._order(member, DeviceOrder(action, member.node_id))
+        elif action == "leave":
+            action, unreached = "block", await self._block_everywhere(member.node_id)
+        else:
+            raise NotReady(f"{name} is away, so it cannot {action}")
+        return json_response({"node": name, "blocked": action == "block", "unreached": unreached})
+
+    async def _block_everywhere(self, node: NodeId) -> list[str]:
+        """Return the names of the devices that do not block it."""
+        directory, order = self._roster.directory, DeviceOrder("block", node)
+        await self._follow(order, directory.self_id)
+        unreached = {each.node_id for each in directory.peers if each.node_id != node and each.admission != BARRED}
+
+        async def tell(member: Member) -> None:
+            try:
+                await self._order(member, order)
+            except MeshdError:
+                return
+            unreached.discard(member.node_id)
+
+        async with trio.open_nursery() as nursery:
+            for member in filter(_is_reachable, directory.peers):
+                nursery.start_soon(tell, member)
+        return sorted(map(directory.label, unreached))
+
+    async def _order(self, member: Member, order: DeviceOrder) -> None:
+        name = self._roster.directory.label(member.node_id)
+        try:
+            if member.node_id == self._roster.self_id:
+                await self._follow(order, member.node_id)
+            elif member.advert.version == _UNNUMBERED:
+                raise _too_old(name, member)
+            else:
+                await self._send_untrusted(member.node_id, order)
+        except LocalError as error:
+            raise Conflict(f"{name} cannot {order.action}: {error.message}") from None
+        except (PeerError, trio.TooSlowError) as error:
+            if _UNKNOWN_KIND in str(error):
+                raise _too_old(name, member) from None
+            raise NotReady(f"{name} does not answer; try again, or wait until it is shown as offline") from None
+
+    async def _send_untrusted(self, node: NodeId, order: DeviceOrder) -> None:
+        with trio.fail_after(ASK_S):
+            stream = await (await self._links.get(node)).open(order.message())
+            try:
+                DeviceOrder.read_untrusted(await stream.receive() or Message("end"))
+            finally:
+                stream.cancel()
+
+    # --- following them -----------------------------------------------------------------------------------------------
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``device.*`` stream."""
+        order = DeviceOrder.read_untrusted(message)
+        if (order.node == self._roster.self_id) == (order.action == "block"):
+            raise BadFrame(f"the order to {order.action} names the wrong node")
+        await self._follow(order, peer)
+        with trio.move_on_after(ASK_S):
+            await stream.send(order.message())
+            await stream.end()
+            return
+        stream.cancel()
+
+    async def _follow(self, order: DeviceOrder, sender: NodeId) -> None:
+        """Raises LocalError."""
+        state, key, label = self._config.state, self._config.mesh_key_path, self._roster.directory.label
+        match order.action:
+            case "drain":
+                await self._node.drain()
+            case "resume":
+                await self._node.resume()
+            case "restart":
+                self._restart()
+            case "leave":
+                require_own_key(state, key)
+                forget_room(
+                    state, key
+                )  # now, so that a failure is reported; the daemon does it again when it has ended
+                self.removed = True
+                self._node.stop()
+            case "block":
+                BlockList(state / BLOCKED).add(order.node)
+        what = f"block {label(order.node)}" if order.action == "block" else order.action
+        self._node.events.emit("order", text=f"to {what}, from {label(sender)}")
+
+
+def _too_old(name: str, member: Member) -> Conflict:
+    return Conflict(
+        f"{name} runs an older meshd ({member.advert.version}), which takes no orders from other devices:"
+        " upgrade it, or do this on that device"
+    )
+
+
+def _is_reachable(member: Member) -> bool:
+    return member.state in _PRESENT and member.admission != BARRED

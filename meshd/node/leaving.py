@@ -1,0 +1,24 @@
+"""What a device forgets when it leaves its room."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshd.errors import LocalError
+from meshd.identity.state_folder import naming_the_folder
+from meshd.invites.service import FILE as INVITES
+from meshd.room_list.service import FILE as ROOM_MODELS
+from meshd.upgrade import consent
+
+
+def require_own_key(state: Path, key: Path) -> None:
+    """Raise LocalError if the mesh key lies outside the state folder."""
+    if key.parent.resolve() != state.resolve():
+        raise LocalError(f"the setting mesh_key names {key}, which others may use too: remove that setting first")
+
+
+def forget_room(state: Path, key: Path) -> None:
+    """Delete the room's keys, addresses, invites and list of models, and the consent to its upgrades. Raises StateError."""
+    with naming_the_folder(state):
+        for path in (key, *(state / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, consent.FILE))):
+            path.unlink(missing_ok=True)

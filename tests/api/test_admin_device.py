@@ -1,0 +1,129 @@
+"""``POST /admin/device``: orders for any device, over links of fakes."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import trio
+
+from meshd.api.app import App
+from meshd.api.guards import Access, ApiKey, Guards, KeyRefused, Right
+from meshd.api.message import Request
+from meshd.config import load
+from meshd.directory import Directory
+from meshd.errors import BadFrame, LinkLost, PeerError
+from meshd.node.devices import DeviceControl, DeviceOrder
+from meshd.vocabulary import NodeId, NodeStatus
+from tests.api.rig import Rig, client, member
+from tests.fakes.chain import N1, N2
+
+OLD, OLDER, SILENT, DEAD = (NodeId(digit * 32) for digit in "3456")
+MEMBERS = [
+    member(N1, "n1", (0, 15), version="0.2.0"),
+    member(N2, "n2", (15, 30), version="0.2.0"),
+    member(OLD, "old", None, version="0.2.0"),
+    member(OLDER, "older", None, version="0.1.0"),
+    member(SILENT, "silent", None, version="0.2.0"),
+    member(DEAD, "dead", None, version="0.2.0", state=NodeStatus.DEAD),
+]
+
+
+class TwoNodes:
+    """``rig`` is n1, whose orders reach n2. ``done`` has what the two did."""
+
+    def __init__(self, folder):
+        self.done = []
+        self.controls = {node: self._control(node, name, folder / name) for node, name in ((N1, "n1"), (N2, "n2"))}
+        self.rig = Rig(directory=Directory(N1).replace(MEMBERS), routes=self.controls[N1].routes())
+
+    def _control(self, node, name, state):
+        def doing(what):
+            return lambda: self.done.append(f"{what} {name}")
+
+        state.mkdir()
+        (state / "mesh.key").touch()
+        drain, resume = (AsyncMock(side_effect=doing(what)) for what in ("drain", "resume"))
+        return DeviceControl(
+            SimpleNamespace(self_id=node, directory=Directory(node).replace(MEMBERS)),
+            SimpleNamespace(get=self._link),
+            Mock(drain=drain, resume=resume, stop=doing("stop")),
+            config=load(["--state-dir", str(state)], {}),
+            restart=doing("restart"),
+        )
+
+    async def _link(self, node):
+        if node != N2:
+            raise PeerError("unknown stream kind 'device.order'") if node == OLD else LinkLost("no route")
+
+        async def opened(message):
+            await self.controls[N2].serve(N1, message, theirs := AsyncMock())
+            return Mock(receive=AsyncMock(return_value=theirs.send.call_args.args[0]))
+
+        return SimpleNamespace(open=opened)
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    return TwoNodes(tmp_path)
+
+
+def order(nodes, node, action, guards=None, headers=None):
+    with client(nodes.rig, guards=guards) as http:
+        return http.post("/admin/device", json={"node": node, "action": action}, headers=headers)
+
+
+@pytest.mark.parametrize("action", ["drain", "resume", "restart"])
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_the_named_device_alone_follows_an_order(nodes, name, action):
+    assert order(nodes, name, action).json() == {"node": name, "blocked": False, "unreached": []}
+    assert nodes.done == [f"{action} {name}"]
+
+
+def test_a_removed_device_forgets_the_key_and_stops(nodes, tmp_path):
+    assert order(nodes, N2, "remove").status_code == 200
+    assert (nodes.done, nodes.controls[N2].removed) == (["stop n2"], True)
+    assert [file.parent.name for file in tmp_path.glob("*/mesh.key")] == ["n1"]
+
+
+def test_a_device_that_is_away_is_blocked_once_by_all_who_hear_of_it(nodes, tmp_path):
+    (tmp_path / "n2" / "blocked").write_text(f"{'9' * 32} # stolen", "utf-16")
+    for _ in range(2):
+        assert order(nodes, "dead", "remove").json() == {
+            "node": "dead",
+            "blocked": True,
+            "unreached": ["old", "older", "silent"],
+        }
+    assert (tmp_path / "n1" / "blocked").read_text() == f"{DEAD}\n"
+    assert (tmp_path / "n2" / "blocked").read_text() == f"{'9' * 32} # stolen\n{DEAD}\n"
+
+
+@pytest.mark.parametrize(
+    ("node", "action", "status", "why"),
+    [
+        ("old", "drain", 409, "old runs an older meshd (0.2.0), which takes no orders"),
+        ("older", "remove", 409, "older runs an older meshd (0.1.0), which takes no orders"),
+        ("silent", "restart", 503, "silent does not answer"),
+        ("dead", "drain", 503, "dead is away"),
+        ("", "drain", 404, "the room has no node"),
+        ("n2", "upgrade", 400, "action must be one of drain, resume, restart, remove"),
+    ],
+)
+def test_a_refusal_names_the_cause(nodes, node, action, status, why):
+    refused = order(nodes, node, action)
+    assert (refused.status_code, why in refused.text, nodes.done) == (status, True, [])
+
+
+def test_only_an_admin_on_the_nodes_own_page_gives_orders(nodes):
+    guards = Guards(Access((ApiKey.of("k" * 20, Right.INFER),), trust_loopback=False))
+    assert order(nodes, "n2", "drain", guards, {"x-api-key": "k" * 20}).status_code == 403
+    assert order(nodes, "n2", "drain", headers={"Origin": "http://localhost:1"}).status_code == 403
+    asked = Request("POST", "/admin/device", client="127.0.0.1", user=None, body=b'{"node": "n2", "action": "remove"}')
+    with pytest.raises(KeyRefused, match="cannot tell who calls"):
+        trio.run(App(nodes.rig.node(), more_routes=nodes.rig.routes).plan(asked, None).answer, asked, Mock())
+    assert nodes.done == []
+
+
+@pytest.mark.parametrize("wrong", [DeviceOrder("leave", N1), DeviceOrder("block", N2)])
+def test_an_order_for_another_node_is_refused(nodes, wrong):
+    with pytest.raises(BadFrame):
+        trio.run(nodes.controls[N2].serve, N1, wrong.message(), AsyncMock())
