@@ -192,6 +192,11 @@ class Page:
         self.js(f"document.querySelector({json.dumps(selector)}).focus()")
         self.send("Input.insertText", {"text": text})
 
+    def choose(self, selector: str, *files: Path) -> None:
+        """Choose files as in the system's dialog."""
+        found = self.send("Runtime.evaluate", {"expression": f"document.querySelector({json.dumps(selector)})"})
+        self.send("DOM.setFileInputFiles", {"files": list(map(str, files)), "objectId": found["result"]["objectId"]})
+
     def press(self, key: str, modifiers: int = 0) -> None:
         """A key of the keyboard."""
         text = "\r" if key == "Enter" else ""

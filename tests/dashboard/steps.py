@@ -48,5 +48,10 @@ def configure(page: Page, **settings: object) -> None:
     page.press("Escape")
 
 
+def confirming(page: Page, agree: bool = True) -> None:
+    """Answer the page's confirmations from now on. ``window.asked`` is the last one's text."""
+    page.js(f"window.confirm = (text) => ((window.asked = text), {str(agree).lower()})")
+
+
 def route(page: Page) -> list[str]:
     return page.text(f"{ANSWER} .hops").split(" → ")

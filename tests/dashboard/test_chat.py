@@ -1,14 +1,17 @@
 """The chat over a node of fakes: Markdown, stop, retry, edit, and the history."""
 
+import codecs
 import json
 from dataclasses import replace
 from urllib.parse import urlencode
 
 import pytest
 
+from meshd.api.pdf import PdfRoute
 from meshd.directory import Directory
 from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import Endpoint
+from tests.api.pdfs import pdf
 from tests.api.rig import SPEC, Rig, member, served
 from tests.dashboard.browser import SHIFT, until
 from tests.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, send, shows
@@ -41,7 +44,7 @@ def is_prime(n):  # {"slow, " * 20}
 @pytest.fixture
 def rig():
     chain = FakeChain((*b"an answer", EOS))
-    return Rig(chain, ByteText(TemplateFacts(thinks=True)), replace(SPEC, context=1000))
+    return Rig(chain, ByteText(TemplateFacts(thinks=True)), replace(SPEC, context=1000), routes=PdfRoute().routes())
 
 
 @pytest.fixture
@@ -90,7 +93,7 @@ def test_markdown_is_rendered_and_fits_a_phone(page, rig):
         assert page.violations() == []
 
 
-def test_stop_keeps_the_text_and_retry_and_edit_replace_the_turn(page, rig):
+def test_stop_keeps_the_text_and_retry_and_edit_ask_again(page, rig):
     rig.chain.hold_at = 5
     send(page, "one")
     shows(page, ANSWER, "an an")
@@ -108,6 +111,108 @@ def test_stop_keeps_the_text_and_retry_and_edit_replace_the_turn(page, rig):
     page.press("Enter")
     answer(page)
     assert prompt(rig) == "user: one\nmore\nassistant: "
+
+
+def test_any_message_can_be_edited_and_every_version_stays(page, rig):
+    def shown():
+        return page.js("[...document.querySelectorAll('.turn .words')].map((each) => each.textContent)")
+
+    def first(label):
+        page.click(f".turn [aria-label='{label}']")
+
+    for question in ("one", "two"):
+        ask(page, question)
+    rig.chain.ids = (*b"another", EOS)
+    first("Retry")
+    answer(page)
+    first("Edit")
+    page.type(".editor textarea", "!")
+    page.press("Enter")
+    answer(page)
+    assert (shown(), page.text(".versions")) == (["one!", "another"], "3 / 3")
+
+    page.send("Page.reload")
+    shows(page, ".versions", "3 / 3")
+    first("Previous version")
+    assert shown() == ["one", "another"]
+    first("Previous version")
+    first("Previous version")
+    assert shown() == ["one", "an answer", "two", "an answer"]
+    first("Edit the answer")
+    page.type(".editor textarea", ", mended")
+    page.press("Enter")
+    ask(page, "three")
+    assert (
+        prompt(rig)
+        == "user: one\nassistant: an answer, mended\nuser: two\nassistant: an answer\nuser: three\nassistant: "
+    )
+    assert (page.text(".versions"), page.text(".how"), page.violations()) == ("4 / 4", "edited", [])
+
+
+def test_each_chat_keeps_its_own_instructions(page, rig):
+    configure(page, system="Be brief.")
+    page.click("#instructions-open")
+    page.type("#instructions-text", " Rhyme.")
+    page.activate("#instructions .primary")
+    ask(page, "apples")
+    in_sidebar(page, "#chat-new")
+    ask(page, "pears")
+    assert prompt(rig).startswith("system: Be brief.\nuser: pears")
+    page.send("Page.reload")
+    shows(page, "#history", "apples")
+    page.click("#history li:last-child .menu-item")
+    ask(page, "more")
+    assert prompt(rig).startswith("system: Be brief. Rhyme.\nuser: apples")
+
+
+def test_formulas_are_typeset_and_prices_and_mistakes_stay_text(page, rig):
+    said = r"$a_1$ and \(b^2\) cost $5 or $6, so $$c$$ `$d$` $\nope$" + "\n\n$$\n\\frac{1}{2}\n$$\n\\[\n\\sqrt{x}\n\\]"
+    rig.chain.ids = (*said.encode(), EOS)
+    assert "cost $5 or $6" in ask(page, "go")
+    tags = "[...document.querySelectorAll('.words :is(msub, msup, mfrac, msqrt, code)')].map((each) => each.localName)"
+    assert page.js(tags) == ["msub", "msup", "code", "code", "mfrac", "msqrt"]
+    assert page.js("document.querySelectorAll('.words math').length") == 5
+
+
+def test_a_text_file_reads_the_same_however_it_was_saved(page, rig, tmp_path):
+    text = "Grüße\r\nfür 5 €\r\n"
+    saved = [text.encode(each) for each in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252")]
+    saved.append(codecs.BOM_UTF16_BE + text.encode("utf-16-be"))
+    for number, data in enumerate(saved):
+        (tmp_path / f"{number}.txt").write_bytes(data)
+    page.choose("#chat-file-input", *sorted(tmp_path.iterdir()))
+    ask(page, "Well?")
+    documents = "".join(f'<document name="{number}.txt">\nGrüße\nfür 5 €\n</document>\n\n' for number in range(7))
+    assert prompt(rig) == f"user: {documents}Well?\nassistant: "
+    assert page.text(".thumbnails").count("Windows-1252") == 1
+
+
+def test_a_file_that_cannot_be_read_says_why_and_the_question_is_kept(page, rig, tmp_path):
+    files = {
+        "scan.pdf": (pdf(""), "has no text, as with a scan"),
+        "a.zip": (b"PK\x03\x04\x14\x00\x00\x08", "neither text"),
+        "a.docx": (b"PK", "Save it as PDF"),
+        "empty.txt": (b"", "is empty"),
+        "long.pdf": (
+            pdf("The first page.", *["word " * 100] * 40),
+            "too long for this model, which reads 1,000 tokens",
+        ),
+    }
+    for name, (data, why) in files.items():
+        (tmp_path / name).write_bytes(data)
+        page.choose("#chat-file-input", tmp_path / name)
+        shows(page, "#chat-tray .refused:last-child", why)
+    send(page, "Well?")
+    shows(page, "#toast", "scan.pdf cannot be sent")
+    assert page.violations() == []
+    for name in list(files)[:-1]:
+        page.click(f"[aria-label='Remove {name}']")
+    page.click("#chat-tray .button")
+    page.press("Enter")
+    assert answer(page) == "an answer"
+    assert prompt(rig).startswith('user: <document name="long.pdf">\nThe first page.\n\nword word')
+    assert prompt(rig).endswith("</document>\n\nWell?\nassistant: ")
+    assert "the first 3 %" in page.text(".turn .sheet")
 
 
 def test_chats_and_settings_outlive_the_tab(browser, page, rig, url):

@@ -49,6 +49,9 @@ MARKDOWN: Final = (
     "[c](data:text/html,x) [d](/admin/drain) [e](#key=theirs) [f](ssh://localhost)",
     '![picture](http://localhost/picture.png "\\" onfocus=window.hit=1")',
     '```"><img src=x onerror=window.hit=1>\n</code><script>window.hit=1</script>\n```',
+    r"$\href{javascript:window.hit=1}{g}$ $\ref{key=theirs}$ $\includegraphics{http://localhost/a.png}$",
+    r"$$\begin{align}x\label{chat-text}\end{align}$$",
+    r"$\text{<img src=x onerror=window.hit=1>}$ $\def\a{\a\a}\a$",
     "```html\n<img src=x onerror=window.hit=1>\n```\n```__proto__\nx\n```",
 )
 INJECTED = (
@@ -151,6 +154,7 @@ def test_hostile_prompts_and_answers_run_no_script(browser: Browser, url: str) -
         assert HOSTILE[1] in ask(page, text.replace("\x00", "").replace("\x1b", ""))
     links = page.js(f"[...document.querySelectorAll('{ANSWER} a')].map((a) => a.href)")
     assert links == ["http://localhost/picture.png"]  # a link, and not a picture that loads by itself
+    assert page.js("document.querySelectorAll('.formula :is([id], [href])').length") == 0
     assert page.js("document.querySelectorAll('.mine').length") == len(HOSTILE)
     assert HOSTILE[0] in page.text(".mine .words")
     assert page.js(INJECTED) == 0

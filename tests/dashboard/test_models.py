@@ -1,9 +1,11 @@
-"""A real node with two models and memory for one: the picker, a picture for each, and loading on demand."""
+"""Real nodes: the picker and loading on demand, and running a room with no terminal."""
 
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from tests.dashboard.steps import ANSWER, answer, configure, room_is, send, shows
+from meshd.identity import mesh_key
+from tests.api.pdfs import pdf
+from tests.dashboard.steps import ANSWER, answer, ask, configure, confirming, in_sidebar, room_is, route, send, shows
 from tests.rooms import until
 
 pytestmark = [pytest.mark.browser, pytest.mark.daemon, pytest.mark.soak]
@@ -36,31 +38,94 @@ def test_a_question_waits_for_the_chosen_model_to_load(browser):
             page.close()
 
 
-def test_a_model_is_added_to_the_room_and_removed_again(browser):
+def add(page, name):
+    page.js("document.querySelector('#model-words').select()")
+    page.type("#model-words", name)
+    shows(page, "#model-hits", name)
+    page.activate(f"[aria-label='Add {name}']")
+
+
+def test_a_model_for_two_devices_is_added_reads_a_pdf_and_is_removed(browser, tmp_path):
+    (tmp_path / "note.pdf").write_bytes(pdf("The key is under the mat."))
     with LocalRoom("", common=("--preset", "test", "--offline")) as room:
-        url = room.add("n1", "--capacity-mb", "900").url
-        room.add("n2", "--capacity-mb", "50")
-        until(lambda: '"join"' in room.nodes["n1"].log.read_text(), "they have met")
-        page = browser.page(url)
+        for name, capacity in (("n1", "300"), ("n2", "300"), ("n3", "5")):
+            room.add(name, "--capacity-mb", capacity)
+        page = browser.page(room.nodes["n1"].url)
+        shows(page, "#room-words", "3 devices")
         room_is(page, "empty")
         page.activate("#notice .button")
+        shows(page, "#model-hits", "Fits 2 devices together")
 
-        def add(name):
-            page.tab_to("#add-model-form input")
-            page.type("#add-model-form input", name)
-            page.press("Enter")
-
-        add("../x")
-        shows(page, "#add-model-why", "not a model name")
-        add("org/absent")
-        shows(page, "#add-model-list", "forbids the hub")
+        add(page, "../x")
+        shows(page, "#models-why", "not a model name")
+        add(page, "org/absent")
+        shows(page, "#model-list", "forbids the hub")
         page.activate("[aria-label='Remove org/absent']")
-        add("hash:5")
-        shows(page, "#add-model-list", "Ready, 1 replica")
-        shows(page, "#add-model-list", "n2 takes no part: its 50 MB hold no layer")
+        add(page, "hash:30,layer_mb=10")
+        shows(page, "#model-list", "Ready, 1 replica")
+        shows(page, "#model-list", "n3 takes no part: its 5 MB hold no layer")
         assert page.violations() == []
+        page.press("Escape")
+
         room_is(page, "ready")
-        page.activate("[aria-label='Remove hash:5']")
+        configure(page, temperature=0, max_tokens=8)
+        page.choose("#chat-file-input", tmp_path / "note.pdf")
+        said = ask(page, "Where?")
+        assert sorted(route(page)) == ["n1", "n2"]
+        content = '<document name="note.pdf">\nThe key is under the mat.\n</document>\n\nWhere?'
+        with room.client() as client:
+            asked = {"messages": [{"role": "user", "content": content}], "temperature": 0, "max_tokens": 8}
+            expected = client.post("/v1/chat/completions", asked)["choices"][0]["message"]["content"]
+        assert said
+        assert (
+            page.js("JSON.parse(localStorage['meshd.chat.' + JSON.parse(localStorage['meshd.open'])]).turns[0].answer")
+            == expected
+        )
+
+        in_sidebar(page, "#models-open")
+        shows(page, "#model-list", "Remove")
+        page.activate("[aria-label='Remove hash:30']")
         room_is(page, "empty")
-        assert page.text("#add-model-list") == ""
+        page.until("!document.querySelector('#model-list li')")
+        page.close()
+
+
+class KeyedRoom(LocalRoom):
+    ring = mesh_key.KeyRing((mesh_key.MeshKey.generate(),))
+
+    def _make_home(self, node):
+        mesh_key.save(node.home / "mesh.key", self.ring)
+
+
+def test_devices_are_drained_restarted_and_removed_from_another_ones_page(browser):
+    with KeyedRoom("hash:5", common=("--preset", "test")) as room:
+        n1, n2, n3, n4 = (room.add(f"n{number}") for number in range(1, 5))
+        room.wait(nodes=4, replicas=2)
+        page = browser.page(n1.url)
+        room_is(page, "ready")
+        confirming(page)
+        in_sidebar(page, "#devices-open")
+
+        def order(label, said):
+            page.until(f"document.querySelector(`[aria-label='{label}']`)")
+            page.activate(f"[aria-label='{label}']")
+            shows(page, "#devices-said", said)
+
+        order("Drain n2", "n2 hands its work over")
+        shows(page, "#device-list li:nth-child(2)", "drained")
+        order("Resume n2", "n2 takes work again")
+        order("Restart n2", "n2 is restarting")
+        until(lambda: sum(event["ev"] == "listening" for event in n2.events()) == 2, "n2 runs again")
+
+        order("Remove n3", "n3 is leaving the room")
+        assert n3.process.wait(30) == 0
+        assert not {"mesh.key", "peers"} & {file.name for file in n3.home.iterdir()}
+
+        shows(page, "#device-list li:nth-child(2)", "online")
+        room.kill("n4")
+        shows(page, "#device-list li:nth-child(4)", "offline")
+        order("Remove n4", "n4 is blocked")
+        shows(page, "#device-list li:nth-child(4)", "removed")
+        gone = n4.events()[0]["node"]
+        assert [(each.home / "blocked").read_text() for each in (n1, n2)] == [f"{gone}\n"] * 2
         page.close()

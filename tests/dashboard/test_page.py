@@ -98,12 +98,12 @@ def test_a_key_in_the_link_is_taken_and_hidden(browser: Browser) -> None:
         ask(page, "hello")
         assert route(page) == ["n1", "n2"]  # the right to infer is enough for the chat
         assert "Invite" in page.text("#sidebar")
-        assert "Add a model" in page.text("#model")
+        assert "Add or remove" in page.text("#model")
 
         page.js(f"location.hash = 'key={GUEST_KEY}'")
         page.until(f"location.hash === '' && {NODES} === 2")
         assert "Invite" not in page.text("#sidebar")
-        assert "Add a model" not in page.text("#model")
+        assert "Add or remove" not in page.text("#model")
         page.close()
 
 
@@ -137,7 +137,7 @@ def test_every_width_fits_and_every_text_can_be_read(page: Page, width: int, dar
     assert (page.js(CONTRAST), page.violations()) == ([], [])
     page.tab_to("#model")
     page.press("ArrowDown")
-    assert "meshd run" in page.text("#add-model[open]")
+    shows(page, "#models[open]", "Started on a device itself")
     assert page.js("[model.value, localStorage['meshd.model']]") == ["tiny", '"tiny"']
     assert (page.js(CONTRAST), page.violations()) == ([], [])
     page.press("Escape")
@@ -183,6 +183,24 @@ def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
         page.close()
 
 
+def test_a_device_that_is_being_checked_is_not_back_at_0_percent(browser: Browser) -> None:
+    proving = member(N1, "n1", None, loading=Loading(LayerRange(0, 30), "proving", 0.0))
+    with served(Rig(directory=Directory(N1).replace([proving]), facts=NodeFacts(state="proving", name="n1"))) as url:
+        page = browser.page(url)
+        room_is(page, "loading")
+        assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, almost done", "being checked"]
+        page.close()
+
+
+def test_devices_show_their_share_of_an_answers_time_and_findings_their_commands(page: Page) -> None:
+    ask(page, "hello")
+    page.until(
+        "[...document.querySelectorAll('.node .facts')].every((each) => each.textContent.endsWith('% of the time'))"
+    )
+    assert page.js("document.querySelector('.remedy code').textContent") == "meshd invite"
+    assert "`" not in page.js("document.body.textContent")
+
+
 def test_a_download_has_a_percentage_before_the_room_knows_the_model(page: Page) -> None:
     shown = page.js("""import('/dashboard/room.js').then(({ viewOf }) => viewOf({
       hive: { model: null, arriving: [] },
@@ -226,7 +244,7 @@ def test_an_empty_room_says_how_to_begin(browser: Browser) -> None:
     with served(Rig(text=None, spec=None, directory=alone, facts=NodeFacts(state="observer", name="n1"))) as url:
         page = browser.page(url, width=380)
         room_is(page, "empty")
-        assert "meshd run" in page.text("#notice")
+        assert page.text("#notice code") == "meshd run smollm2-135m"
         assert (page.violations(), page.console) == ([], [])
         page.close()
 

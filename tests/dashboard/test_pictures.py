@@ -33,9 +33,7 @@ def test_a_photo_and_a_pasted_picture_go_with_the_question_and_stay_in_the_chat(
     with served(rig) as url:
         page = browser.page(url)
         room_is(page, "ready")
-        camera = page.send("Runtime.evaluate", {"expression": "document.getElementById('chat-camera-input')"})
-        files = {"files": [str(tmp_path / "photo.jpg")], "objectId": camera["result"]["objectId"]}
-        page.send("DOM.setFileInputFiles", files)
+        page.choose("#chat-camera-input", tmp_path / "photo.jpg")
         page.until("document.querySelectorAll('#chat-tray img').length === 1")
         for data in (b"no picture", saved(noise(size=(16, 8))), saved(noise(size=(24, 8)))):
             page.js(PASTE % list(data))

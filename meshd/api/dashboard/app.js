@@ -2,8 +2,9 @@
 
 import * as answers from "./answers.js";
 import { sample } from "./charts.js";
-import { startChat } from "./chat.js";
+import { drawTurns, startChat } from "./chat.js";
 import { showDetails, startDetails } from "./details.js";
+import { showDevices, startDevices } from "./devices.js";
 import { $, say } from "./dom.js";
 import { showEvent } from "./timeline.js";
 import { Feed } from "./feed.js";
@@ -12,7 +13,7 @@ import { decodeChat } from "./history.js";
 import { startInvite } from "./invite.js";
 import { startKey } from "./key.js";
 import { showModels, startModels } from "./models.js";
-import { viewOf } from "./room.js";
+import { fullName, learnNames, viewOf } from "./room.js";
 import { startSettings } from "./settings.js";
 import { showLost, showStatus, startPicker } from "./status.js";
 import { load, parse, save } from "./storage.js";
@@ -25,7 +26,7 @@ let view = null;
 const picker = {
   // The wanted model while the room has it, else the room's own.
   current: () => (!view || view.models.some(({ name }) => name === wanted) ? wanted : view.model),
-  status: (name) => statuses.get(name) ?? view?.status,
+  status: (name) => statuses.get(fullName(name)) ?? view?.status,
   choose(name) {
     wanted = name;
     save("model", name);
@@ -37,11 +38,15 @@ const feed = new Feed({
   model: picker.current,
   onRoom(room) {
     const first = !view;
+    learnNames(room);
+    wanted = fullName(wanted); // a model that was added by its short name has arrived
     view = viewOf(room, wanted);
     if (view.model) statuses.set(view.model, view.status);
     showStatus(view, picker.current());
     answers.showRoom(view);
-    showModels(room.room_models ?? []);
+    showModels(view);
+    showDevices(view);
+    drawTurns(); // with the models' short names
     showDetails(room, view);
     sample(room);
     if (first) arrive(fragment, view);
@@ -66,6 +71,7 @@ startModels((added) => (added ? picker.choose(added) : feed.look()));
 startKey(fragment.get("key"));
 startSettings();
 startInvite();
+startDevices();
 startDetails();
 startChat(picker, decodeChat(parse(fragment.get("chat"))));
 feed.start();

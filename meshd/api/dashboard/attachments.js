@@ -1,16 +1,21 @@
-// The pictures that go with the next question: from a file, the clipboard, a drop, or a phone's camera.
-// The browser turns them upright and shrinks them, because a chat must fit its storage and is sent whole with every turn.
+// The pictures and documents that go with the next question: from a file, the clipboard, a drop, or a phone's camera.
+// The browser turns pictures upright and shrinks them, because a chat must fit its storage and is sent whole with every turn.
 
-import { $, el } from "./dom.js";
-import { toast, tool } from "./widgets.js";
+import { $, el, icon, prose } from "./dom.js";
+import { readDocument, TooLong, Unreadable } from "./files.js";
+import { button, toast, tool } from "./widgets.js";
 
 const LONGEST_PX = 1536;
 const QUALITY = 0.85;
 const MOST = 8;
-let attached = [];
+const PICTURE = /\.(png|jpe?g|gif|webp|bmp|avif|hei[cf]|tiff?)$/i;
+let attached = []; // each is {url}, a document, or {name, error}
 let reading = Promise.resolve();
+let model = null;
 
-export function startAttachments() {
+// `chosen` returns the name of the model that will read the documents.
+export function startAttachments(chosen) {
+  model = chosen;
   for (const name of ["chat-file", "chat-camera"]) {
     const input = $(`${name}-input`);
     $(name).addEventListener("click", () => input.click());
@@ -27,15 +32,23 @@ export function startAttachments() {
   addEventListener("drop", (event) => take(event, event.dataTransfer));
 }
 
-// Returns the attached pictures as data: URLs, once all are read, and empties the tray.
+// Returns {pictures, files} once all are read, and empties the tray. While it has a refused file, returns null.
 export async function takeAttachments() {
   await reading;
   const taken = attached;
-  show([]);
-  return taken;
+  const refused = taken.find(({ error }) => error);
+  if (refused) toast(`${refused.name} cannot be sent. Remove it first.`);
+  else show([]);
+  return refused ? null : { pictures: taken.flatMap(({ url }) => url ?? []), files: taken.filter(({ text }) => text) };
 }
 
 export const thumbnail = (url, index) => el("img", { class: "thumbnail", src: url, alt: `Picture ${index + 1}` });
+
+const label = ({ name, note }) => [icon("file"), el("span", {}, el("b", {}, name), el("span", { class: "muted" }, note))];
+
+// A document that opens to show the text that the model reads.
+export const sheet = (file) =>
+  el("details", { class: "sheet" }, el("summary", {}, label(file)), el("pre", { tabindex: 0, dir: "auto" }, file.text));
 
 function take(event, { files }) {
   if (!files.length) return;
@@ -46,16 +59,35 @@ function take(event, { files }) {
 function attach(files) {
   reading = reading.then(async () => {
     for (const file of files) {
-      if (attached.length >= MOST) return toast(`A question can have ${MOST} pictures.`);
-      try {
-        const url = await shrunk(file);
-        show([...attached, url]);
-      } catch {
-        toast(`This browser cannot read ${file.name} as a picture.`);
-      }
+      if (attached.length >= MOST) return toast(`A question can have ${MOST} attachments.`);
+      const isPicture = PICTURE.test(file.name) || (file.type.startsWith("image/") && file.type !== "image/svg+xml");
+      await (isPicture ? attachPicture : attachDocument)(file);
     }
   });
 }
+
+async function attachPicture(file) {
+  try {
+    const url = await shrunk(file);
+    show([...attached, { url }]);
+  } catch {
+    toast(`This browser cannot read ${file.name} as a picture.`);
+  }
+}
+
+async function attachDocument(file) {
+  const used = attached.reduce((sum, { tokens = 0 }) => sum + tokens, 0);
+  const pending = { name: file.name, note: "Reading …" };
+  show([...attached, pending]);
+  const read = await readDocument(file, model(), used).catch((error) => ({
+    name: file.name,
+    error: error instanceof Unreadable ? error.message : "The browser cannot open it.",
+    beginning: error instanceof TooLong && error.beginning,
+  }));
+  replace(pending, read);
+}
+
+const replace = (old, ...others) => show(attached.flatMap((each) => (each === old ? others : [each])));
 
 async function shrunk(file) {
   const bitmap = await createImageBitmap(file);
@@ -68,19 +100,21 @@ async function shrunk(file) {
   return canvas.toDataURL("image/jpeg", QUALITY);
 }
 
-function show(urls) {
-  attached = urls;
-  const remove = (index) => {
-    show(attached.filter((_, at) => at !== index));
-    $("chat-file").focus();
+function show(items) {
+  attached = items;
+  const pictures = items.filter(({ url }) => url);
+  const swap = (...change) => {
+    replace(...change);
+    $("chat-text").focus({ preventScroll: true });
   };
-  const item = (url, index) =>
-    el(
-      "li",
-      {},
-      thumbnail(url, index),
-      tool("close", `Remove picture ${index + 1}`, () => remove(index)),
-    );
-  $("chat-tray").replaceChildren(...urls.map(item));
-  $("chat-tray").hidden = !urls.length;
+  const item = (each) => {
+    const { url, name, error, beginning } = each;
+    const remove = tool("close", `Remove ${url ? `picture ${pictures.indexOf(each) + 1}` : name}`, () => swap(each));
+    if (url) return el("li", {}, thumbnail(url, pictures.indexOf(each)), remove);
+    const shorter = beginning && button(`Attach ${beginning.kept}`, () => swap(each, beginning));
+    const words = label({ name, note: error ? prose(error) : each.note });
+    return el("li", { class: error ? "sheet refused" : "sheet" }, words, shorter || null, remove);
+  };
+  $("chat-tray").replaceChildren(...items.map(item));
+  $("chat-tray").hidden = !items.length;
 }

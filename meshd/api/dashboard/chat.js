@@ -18,6 +18,7 @@ import {
 import { settings } from "./settings.js";
 import { load, save } from "./storage.js";
 import { fillTurn, isSendKey, makeTurn } from "./turn.js";
+import { withCorrection, withRetry, withVersion } from "./versions.js";
 import { announce, toast, tool } from "./widgets.js";
 
 const DRAW_MS = 50;
@@ -43,7 +44,8 @@ export function startChat(picker, carried) {
     store(carried);
   }
   startComposer();
-  startAttachments();
+  startAttachments(picker.current);
+  startInstructions();
   startScrolling();
   $("chat-new").addEventListener("click", () => open(newChat()));
   $("chat-save").addEventListener("click", download);
@@ -64,7 +66,8 @@ export function takeChats(carried) {
 // Repeats the last request of the chat that a link brought, if its answer was cut off. The same seed gives the same text.
 export function answerAgain(options) {
   const turn = chat.turns.at(-1);
-  if (chat === arrived && isCutOff(turn)) ask(turn, chat.turns.length - 1, options, turn.seed || newSeed());
+  if (chat === arrived && isCutOff(turn))
+    ask(turn, chat.turns.length - 1, { options, seed: turn.seed || newSeed(), again: true });
 }
 
 function open(chosen) {
@@ -82,14 +85,23 @@ function store(changed, updated) {
     toast("This chat is not saved: the browser's storage is full or blocked. Delete old chats, or allow site data.");
 }
 
-// Asks a question as turn number `index`, in place of the turn that is there.
-async function ask({ question, pictures = [] }, index = chat.turns.length, options = settings(), seed = newSeed()) {
-  if (running.has(chat) || !(question.trim() || pictures.length)) return;
-  const asked = chat;
+// Asks a question as turn number `index`. Returns whether it was taken. The turn that is there stays as another version,
+// unless it is asked `again` or has nothing to keep.
+function ask({ question, pictures = [], files = [] }, index = chat.turns.length, how = {}) {
+  const { options = settings(), seed = newSeed(), again = false } = how;
+  if (running.has(chat) || !(question.trim() || pictures.length || files.length)) return false;
+  const turn = newTurn({ question: question.trimEnd(), pictures, files, model: models.current(), seed });
+  const old = chat.turns[index];
+  const isEmpty = old === chat.turns.at(-1) && old?.question === turn.question && !old.answer && !old.reasoning;
+  chat.turns = withRetry(chat.turns, index, turn, again || isEmpty);
+  chat.system ??= options.system ?? "";
+  answer(chat, { ...options, system: chat.system });
+  return true;
+}
+
+async function answer(asked, options) {
   const stop = new AbortController();
-  const earlier = asked.turns.slice(0, index);
-  const turn = newTurn({ question: question.trimEnd(), pictures, model: models.current(), seed });
-  asked.turns = [...earlier, turn];
+  const [earlier, turn] = [asked.turns.slice(0, -1), asked.turns.at(-1)];
   running.set(asked, stop);
   store(asked);
   open(asked);
@@ -99,6 +111,40 @@ async function ask({ question, pictures = [] }, index = chat.turns.length, optio
   if (chatById(asked.id)) store(asked); // unless it was deleted meanwhile
   drawAll();
   if (asked === chat) announce(turn.error || $("chat-log").lastChild.querySelector(".theirs .words").textContent);
+}
+
+// Shows other turns in the open chat. Returns whether that is possible now.
+function change(turns) {
+  if (running.has(chat)) return false;
+  chat.turns = turns;
+  store(chat);
+  drawAll();
+  return true;
+}
+
+function correct(index, text) {
+  const { question, model, answer: before } = chat.turns[index];
+  if (text === before || !text.trim()) return text === before;
+  return change(withCorrection(chat.turns, index, newTurn({ question, model, answer: text, note: "edited" })));
+}
+
+const instructions = () => chat.system ?? settings().system ?? "";
+
+function startInstructions() {
+  const edit = () => {
+    $("instructions-text").value = instructions();
+    $("instructions").showModal();
+    $("instructions-text").focus();
+  };
+  for (const id of ["instructions-open", "instructions-shown"]) $(id).addEventListener("click", edit);
+  $("settings").addEventListener("close", drawAll);
+  $("instructions-form").addEventListener("submit", (event) => {
+    event.preventDefault();
+    chat.system = $("instructions-text").value.trim();
+    if (chat.turns.length) store(chat);
+    $("instructions").close();
+    drawAll();
+  });
 }
 
 function download() {
@@ -124,10 +170,10 @@ function startComposer() {
   $("chat-form").addEventListener("submit", async (event) => {
     event.preventDefault();
     if (running.has(chat)) return running.get(chat).abort();
-    const question = field.value;
+    const attachments = await takeAttachments();
+    if (!attachments || !ask({ question: field.value, ...attachments })) return;
     field.value = "";
     fit();
-    ask({ question, pictures: await takeAttachments() });
   });
   document.addEventListener("keydown", (event) => {
     if (event.key === "Escape" && !event.isComposing && !document.querySelector("dialog[open]")) running.get(chat)?.abort();
@@ -168,8 +214,16 @@ function drawSoon() {
   }, DRAW_MS);
 }
 
-function drawTurns() {
-  const make = (index) => makeTurn((question) => ask({ question, pictures: chat.turns[index].pictures }, index));
+export function drawTurns() {
+  const make = (index) =>
+    makeTurn({
+      ask: (question) => ask({ ...chat.turns[index], question }, index),
+      correct: (text) => correct(index, text),
+      show(version) {
+        if (version >= 0 && version <= chat.turns[index].others.length) change(withVersion(chat.turns, index, version));
+      },
+    });
+  $("chat-log").dataset.running = running.has(chat);
   const fill = (item, index) => fillTurn(item, chat.turns[index], running.has(chat) && index === chat.turns.length - 1);
   keyed($("chat-log"), [...chat.turns.keys()], (index) => `${chat.id} ${index}`, make, fill);
 }
@@ -179,6 +233,8 @@ function drawAll() {
   document.title = empty ? "meshd" : `${titleOf(chat)} – meshd`;
   $("welcome").hidden = !empty;
   $("chat-log").hidden = $("chat-save").hidden = empty;
+  $("instructions-shown").hidden = !instructions();
+  say($("instructions-shown").lastElementChild, instructions());
   $("chat-send").setAttribute("aria-label", running.has(chat) ? "Stop" : "Send");
   patch($("chat-send"), [icon(running.has(chat) ? "stop" : "up")]);
   drawTurns();

@@ -8,6 +8,7 @@ const RETRY_MS = 1000;
 const STALLED_MS = 10 * 60 * 1000; // the longest wait without progress
 const LOSSES = { slow: "was slow", drain: "handed over", full: "was full" };
 const WAITING = "waiting for the model";
+const TOO_LONG = "The attached text is too long for this model. Attach a part of it, or choose another model.";
 const BROKEN = "The connection was lost before the answer was complete.";
 
 // job: {turn, earlier, settings, signal, status, changed}. `status` returns the room's status for the model, and `changed` is
@@ -21,8 +22,8 @@ export async function complete(job) {
   }
 }
 
-// Whether the answer lost its connection or never ended, as opposed to being complete, stopped or refused.
-export const isCutOff = ({ error, speed, note }) => (error ? error === BROKEN : !speed && note !== "stopped");
+// Whether the answer lost its connection or never ended, as opposed to being complete, stopped, edited or refused.
+export const isCutOff = ({ error, speed, note }) => (error ? error === BROKEN : !speed && !["stopped", "edited"].includes(note));
 
 async function withRetries(job) {
   const { turn } = job;
@@ -33,7 +34,8 @@ async function withRetries(job) {
   let waiting = { mark: null };
   for (;;) {
     try {
-      const omitted = dropped > 0 && `${count(dropped, "earlier question")} left out to fit the context`;
+      const files = answered.slice(0, dropped).flatMap((each) => each.files.map(({ name }) => ` and ${name}`));
+      const omitted = dropped > 0 && `${count(dropped, "earlier question")}${files.join("")} left out to fit the context`;
       const cut = await stream(job, requestOf(job, answered.slice(dropped)));
       turn.note = [omitted, cut].filter(Boolean).join(" · ");
       return;
@@ -42,6 +44,7 @@ async function withRetries(job) {
         dropped += Math.ceil((answered.length - dropped) / 2);
         continue;
       }
+      if (error.code === "context_length_exceeded" && turn.files.length) error.message = `${TOO_LONG} (${error.message})`;
       const mark = `${error.message} ${job.status()?.progress}`;
       if (mark !== waiting.mark) waiting = { mark, since: Date.now() };
       if (turn.answer || turn.reasoning || !passes(error, job.status()) || Date.now() - waiting.since > STALLED_MS) throw error;
@@ -56,6 +59,7 @@ const isComing = (status) => ["loading", "idle"].includes(status?.kind);
 
 // Whether waiting is likely to cure the error.
 function passes(error, status) {
+  if (error.code === "model_not_found") return status?.kind === "loading"; // it is still being downloaded
   if (!["stage_unavailable", "not_ready"].includes(error.code)) return error.code === "busy";
   return error.fields.pending || "progress" in error.fields || isComing(status);
 }
@@ -72,9 +76,11 @@ function requestOf({ turn, settings: { system, ...sampling } }, earlier) {
   return { model: turn.model || undefined, messages, ...sampling, seed, stream: true, stream_options: options };
 }
 
-function contentOf({ question, pictures }) {
+function contentOf({ question, pictures, files }) {
+  const documents = files.map(({ name, text }) => `<document name=${JSON.stringify(name)}>\n${text}\n</document>`);
+  const text = [...documents, question].filter(Boolean).join("\n\n");
   const parts = pictures.map((url) => ({ type: "image_url", image_url: { url } }));
-  return parts.length ? [...parts, { type: "text", text: question }] : question;
+  return parts.length ? [...parts, { type: "text", text }] : text;
 }
 
 // Returns why the answer was cut short, or "".

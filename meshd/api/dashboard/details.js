@@ -1,6 +1,6 @@
 // The Details dialog: the doctor's findings, the facts of each node, and the routing table.
 
-import { $, el, keyed, mb, ms, percent, pick, range, say, shape } from "./dom.js";
+import { $, el, keyed, mb, ms, patch, percent, pick, prose, range, say, shape } from "./dom.js";
 import { stateOf } from "./room.js";
 import { command } from "./widgets.js";
 
@@ -39,8 +39,8 @@ function findings(list) {
     );
   const keyOf = (finding) => `${finding.code} ${finding.nodes} ${finding.command}`;
   keyed($("finding-list"), list, keyOf, make, (item, finding) => {
-    say(item.querySelector(".what"), finding.text);
-    say(item.querySelector(".remedy"), finding.remedy);
+    patch(item.querySelector(".what"), [el("span", {}, prose(finding.text))]);
+    patch(item.querySelector(".remedy"), [el("span", {}, prose(finding.remedy))]);
   });
 }
 

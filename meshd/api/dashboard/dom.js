@@ -61,6 +61,12 @@ export function say(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+// A node's sentence, with the commands between its backticks as code.
+export const prose = (text) =>
+  String(text)
+    .split(/`([^`]+)`/)
+    .map((part, index) => (index % 2 ? el("code", {}, part) : part));
+
 // One of the symbols in index.html.
 export const icon = (name) => svg("svg", { class: "icon", "aria-hidden": "true" }, svg("use", { href: `#i-${name}` }));
 
@@ -92,7 +98,7 @@ export const range = (layers) => `${layers[0]}..${layers[1]}`;
 export const mb = (value) =>
   value >= 10240 ? `${(value / 1024).toFixed(0)} GB` : value >= 1024 ? `${(value / 1024).toFixed(1)} GB` : `${value} MB`;
 export const percent = (share) => `${Math.round(share * 100)} %`;
-export const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+export const count = (number, noun) => `${number?.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
 export function duration(seconds) {
   if (seconds < 55) return count(Math.max(5, Math.round(seconds / 5) * 5), "second");

@@ -27,8 +27,8 @@ export async function call(path, options = {}) {
   }
 }
 
-export const post = (path, body, signal) =>
-  call(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal });
+export const post = (path, body, signal, method = "POST") =>
+  call(path, { method, headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal });
 
 // The JSON documents of a stream of server-sent events. The stream ends if it is silent for too long.
 export async function* eventsOf(response) {

@@ -1,6 +1,6 @@
 // The Invite dialog: a link and QR code for a guest's browser, or a line for another device.
 
-import { $, count, duration, el, svg } from "./dom.js";
+import { $, count, duration, el, prose, svg } from "./dom.js";
 import { ApiError, post } from "./http.js";
 import { askForKey } from "./key.js";
 import { button, command } from "./widgets.js";
@@ -45,7 +45,7 @@ async function request(path, body, render) {
 }
 
 function failure(error) {
-  const line = (text) => el("p", { class: "failed" }, text);
+  const line = (text) => el("p", { class: "failed" }, prose(text));
   if (error.code !== "forbidden")
     return [line(error instanceof ApiError ? error.message : "The node does not answer. Try again.")];
   return [
@@ -66,7 +66,7 @@ function invitation({ ask_only, line, link, qr, allows, notice, expires_s }) {
     ...(ask_only ? [] : [el("b", {}, "Or paste this line into its terminal."), command(line)]),
     el("p", { class: "muted" }, allows),
     el("p", { class: "muted" }, `Expires in ${duration(expires_s)}.`),
-    notice && el("p", { class: "notice" }, notice),
+    notice && el("p", { class: "notice" }, prose(notice)),
   ];
 }
 

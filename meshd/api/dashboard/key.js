@@ -31,7 +31,7 @@ export function startKey(fromLink) {
 function use(entered) {
   key = entered;
   save("key", key);
-  $("invite-open").hidden = isGuest();
+  $("invite-open").hidden = $("models-open").hidden = isGuest();
 }
 
 function faultOf(text) {

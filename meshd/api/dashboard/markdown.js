@@ -1,12 +1,16 @@
 // Markdown as elements. The libraries only tokenize: no HTML is ever parsed, so a model cannot inject markup.
 
 import { el, pick } from "./dom.js";
-import MarkdownIt from "./vendor/markdown-it.js";
+import { formula } from "./formulas.js";
+import MarkdownIt, { tex } from "./vendor/markdown-it.js";
 import { languages, tokenizeWith } from "./vendor/speed-highlight.js";
 import { copyButton } from "./widgets.js";
 
 const parser = new MarkdownIt({ html: false, linkify: true });
+parser.use(tex, { delimiters: "all", render: String }); // only its tokens are used
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is not a web site
+
+parser.inline.ruler.before("escape", "display_in_line", displayInLine);
 
 const PLAIN_TAGS = new Set(["p", "ul", "li", "blockquote", "strong", "em", "s", "thead", "tbody", "tr"]);
 const HIGHLIGHT_CHARS = 20000; // a growing block is highlighted again with every token
@@ -29,6 +33,17 @@ const ALIASES = {
 
 // Returns the top-level blocks.
 export const markdown = (text) => build(parser.parse(text, {}));
+
+// Models also write $$…$$ and \[…\] within a line, which the plugin leaves as text. An escaped [word] is no formula.
+function displayInLine(state, silent) {
+  const found = /^(?:\$\$([^$]+)\$\$|\\\[([^]*?[\\^_=][^]*?)\\\])/.exec(
+    state.src.slice(state.pos, Math.min(state.posMax, state.pos + 1000)),
+  );
+  if (!found) return false;
+  if (!silent) state.push("math_inline", "math", 0).content = found[1] ?? found[2];
+  state.pos += found[0].length;
+  return true;
+}
 
 function build(tokens) {
   const open = [el("div")];
@@ -60,6 +75,9 @@ function leaf(token) {
       return [codeBlock(token.content.replace(/\n$/, ""), token.info.trim().split(/\s/)[0].toLowerCase())];
     case "code_inline":
       return [el("code", {}, token.content)];
+    case "math_inline":
+    case "math_block":
+      return [formula(token.content, token.block)];
     case "softbreak":
     case "hardbreak":
       return [el("br")];

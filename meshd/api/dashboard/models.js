@@ -1,63 +1,175 @@
-// The Add a model dialog: puts a model on the room's list, and shows the list with each model's state.
+// The Models dialog: the room's models with their state, and a search for others that says whether they fit.
 
-import { $, count, el, keyed, patch, percent, say } from "./dom.js";
-import { ApiError, post } from "./http.js";
-import { button } from "./widgets.js";
+import { $, count, el, keyed, mb, patch, percent, pick, prose, say } from "./dom.js";
+import { post } from "./http.js";
+import { failure, isAdmin, onlyLooking } from "./rights.js";
+import { shownName, stageLabel } from "./room.js";
+import { button, tool } from "./widgets.js";
 
-const TIMEOUT_MS = 30000;
+const TIMEOUT_MS = 60000;
+const HUB_AFTER_MS = 700; // without typing; the words leave the room
+const SOURCES = { "this device": "Downloaded", catalog: "Catalog", hub: "Hugging Face" };
 let changed = () => {};
+let view = null;
+let admin = false;
+let found = [];
+let searching = new AbortController();
 
-// `onChange` is called when the list was changed here, with the name of the model if one was added.
+// `onChange` is called when the list was changed here, with the name of a model if one is to be chosen for the chat.
 export function startModels(onChange) {
   changed = onChange;
-  $("add-model-form").addEventListener("submit", async (event) => {
+  $("models-open").addEventListener("click", openModels);
+  $("models").addEventListener("close", () => searching.abort());
+  $("model-words").addEventListener("input", () => search(HUB_AFTER_MS));
+  $("model-search").addEventListener("submit", (event) => {
     event.preventDefault();
-    const { name } = event.target.elements;
-    if (await order("load", name.value.trim())) event.target.reset();
-    else name.select();
+    search(0);
   });
 }
 
-export function openModels() {
-  say($("add-model-why"), "");
-  $("add-model").showModal();
-  $("add-model-form").elements.name.focus();
+export async function openModels() {
+  say($("models-why"), "");
+  $("sidebar-drawer").close();
+  if (!$("models").open) $("models").showModal();
+  admin = await isAdmin();
+  $("models-rights").replaceChildren(...(admin ? [] : onlyLooking(openModels)));
+  $("models-more").hidden = !admin;
+  draw();
+  if (admin) search(0);
 }
 
-async function order(action, model) {
-  say($("add-model-why"), "");
+export function showModels(current) {
+  view = current;
+  if ($("models").open) draw();
+}
+
+function draw() {
+  const listed = view?.listed ?? [];
+  const unlisted = (view?.models ?? []).filter(({ name }) => !listed.some((each) => each.name === name));
+  const make = () => el("li", {}, el("div", { class: "grow" }), el("div", { class: "row" }));
+  keyed($("model-list"), [...listed, ...unlisted], ({ name }) => name, make, fillModel);
+  const isInRoom = (hit) => listed.some(({ name }) => [name, shownName(name)].includes(hit.name));
+  const offered = found.filter((hit) => !isInRoom(hit));
+  keyed($("model-hits"), offered, ({ source, name }) => `${source} ${name}`, make, fillHit);
+}
+
+// Returns the node's answer, or null after showing why there is none.
+async function request(path, body, method) {
+  say($("models-why"), "");
   try {
-    const response = await post(`/admin/${action}`, { model, room: true }, AbortSignal.timeout(TIMEOUT_MS));
-    changed(action === "load" ? (await response.json()).model : null);
-    return true;
+    const text = await (await post(path, body, AbortSignal.timeout(TIMEOUT_MS), method)).text();
+    return text ? JSON.parse(text) : {};
   } catch (error) {
-    const refusal = error.code === "forbidden" ? "Your key may not change the room's models." : error.message;
-    say($("add-model-why"), error instanceof ApiError ? refusal : "The node does not answer. Try again.");
-    return false;
+    $("models-why").replaceChildren(...failure(error));
+    $("models-why").scrollIntoView({ block: "nearest" });
+    return null;
   }
 }
 
-// `listed`: the models of GET /mesh/models.
-export function showModels(listed) {
-  const make = ({ name }) => {
-    const remove = button("Remove", () => order("unload", name));
-    remove.setAttribute("aria-label", `Remove ${name}`);
-    return el("li", {}, el("div", { class: "grow" }), remove);
-  };
-  const update = (item, model) =>
-    patch(item.firstChild, [
-      el("b", {}, model.name),
-      el("p", { class: model.state === "failed" ? "failed" : "muted" }, words(model)),
-      model.state === "loading" && el("progress", { value: model.progress, "aria-label": model.name }),
-      ...(model.state === "failed" ? [] : model.left_out).map(({ name, reason }) =>
-        el("p", { class: "muted" }, `${name} takes no part: ${reason}`),
-      ),
-    ]);
-  keyed($("add-model-list"), listed, ({ name }) => name, make, update);
+async function load(name, chats = true) {
+  const answer = await request("/admin/load", { model: name, room: true });
+  if (answer) changed(chats ? answer.model : null);
+  return answer;
 }
 
-function words({ state, stage, progress, replicas, reason }) {
-  if (state === "ready") return `Ready, ${count(replicas, "replica")}`;
-  if (state === "loading") return `${stage === "download" ? "Downloading" : "Loading"}, ${percent(progress)}`;
-  return state === "failed" ? reason : "Loads when you ask";
+async function remove(name) {
+  const answer = await request("/admin/unload", { model: name, room: true });
+  if (answer?.unreached.length) say($("models-why"), `These devices have not heard of it yet: ${answer.unreached.join(", ")}.`);
+  changed(null);
+  search(0);
+}
+
+async function erase(name) {
+  if (!confirm(`Delete the files of ${shownName(name)} on every device? To use it again, the room must download it again.`))
+    return;
+  await request("/api/delete", { model: name }, "DELETE");
+  changed(null);
+  search(0);
+}
+
+const eraser = (name) => tool("trash", `Delete the files of ${shownName(name)}`, () => erase(name));
+
+// --- the room's models ---
+
+function fillModel({ children: [facts, actions] }, model) {
+  const { name, state, digest, progress } = model;
+  const shown = shownName(name);
+  const leftOut = state === "failed" ? [] : (model.left_out ?? []);
+  patch(facts, [
+    el("b", { title: name }, shown),
+    el("p", { class: "muted", "data-state": state }, stateWords(model)),
+    state === "loading" && el("progress", { value: progress, "aria-label": shown }),
+    ...leftOut.map((each) => el("p", { class: "muted" }, `${each.name} takes no part: `, prose(each.reason))),
+  ]);
+  const action = (label, click) => button(label, click, `${label} ${shown}`);
+  const controls = [
+    state === "idle" && action("Load", () => load(name, false)),
+    state === "failed" && action("Retry", () => load(name, false)),
+    action(state === "loading" && !digest ? "Cancel" : "Remove", () => remove(name)),
+    digest && eraser(name),
+  ];
+  patch(actions, admin ? controls : []);
+}
+
+function stateWords({ state, stage, progress, replicas, reason, context_length, note }) {
+  if (!state) return `Started on a device itself, ${note}`;
+  if (state === "failed") return prose(reason);
+  if (state === "loading") return [`${stageLabel(stage)}, ${percent(progress)}`, reason && `: ${reason}`];
+  const context = context_length ? ` · reads ${count(context_length, "token")}` : "";
+  return `${state === "ready" ? `Ready, ${count(replicas, "replica")}` : "Loads when you ask"}${context}`;
+}
+
+// --- the search ---
+
+// Shows this device's and the catalog's models at once, and the hub's after a pause.
+async function search(pauseMs) {
+  searching.abort();
+  const { signal } = (searching = new AbortController());
+  const words = $("model-words").value.trim();
+  const ask = async (hub) => (await post("/admin/search", { words, hub }, signal)).json();
+  try {
+    showHits(await ask(false), words, Boolean(words));
+    if (!words) return;
+    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    showHits(await ask(true), words, false);
+  } catch (error) {
+    if (!signal.aborted) $("model-note").replaceChildren(...failure(error));
+  }
+}
+
+function showHits({ models, room_mb, warning }, words, more) {
+  const rank = (hit) => (hit.source === "hub" ? 2 : 0) + Math.sign(hit.more_devices);
+  found = [...models].sort((a, b) => rank(a) - rank(b));
+  if (/^\S+[/:]\S+$/.test(words) && !found.some(({ name }) => name === words))
+    found.push({ name: words, source: "By this name", size_mb: null, devices: null, capabilities: ["completion"] });
+  const state = more ? "Searching Hugging Face …" : found.length ? "" : "No model matches. Try fewer words.";
+  const note = `The room has ${mb(room_mb)} for models. ${state}${warning && ` But ${warning}.`}`;
+  $("model-note").replaceChildren(...prose(note));
+  draw();
+}
+
+function fillHit({ children: [facts, actions] }, hit) {
+  const { name, source, size_mb, capabilities } = hit;
+  const can = capabilities.filter((each) => each !== "completion" && hit.size_mb !== null);
+  const words = [size_mb && mb(size_mb), pick(SOURCES, source, source), ...can].filter(Boolean).join(" · ");
+  patch(facts, [el("b", {}, name), el("p", { class: "muted" }, words)]);
+  patch(actions, [
+    hit.devices !== null && el("span", { class: "pill", "data-fits": !hit.more_devices && "yes" }, fitWords(hit)),
+    button("Add", () => add(name), `Add ${name}`),
+    source === "this device" && eraser(name),
+  ]);
+}
+
+function fitWords({ devices, more_devices }) {
+  if (more_devices) return `Needs ${more_devices === 1 ? "one more device" : `${more_devices} more devices`}`;
+  return devices === 1 ? "Fits one device" : `Fits ${devices} devices together`;
+}
+
+async function add(name) {
+  const { more_devices, short_mb, capabilities } = found.find((hit) => hit.name === name);
+  const warning = `The room is ${mb(short_mb)} short for ${name}, so it cannot answer until more devices join. Download it anyway?`;
+  if (more_devices && !confirm(warning)) return;
+  if (!(await load(name, !capabilities.some((each) => ["embedding", "rerank"].includes(each))))) return;
+  $("model-list").focus();
+  $("models").scrollTo(0, 0);
 }

@@ -2,22 +2,22 @@
 // Thin lines are the possible routes, and the thick one is the route of an answer.
 
 import { openNodeDetails } from "./details.js";
-import { $, el, icon, keyed, ms, patch, percent, pick, range, say, svg } from "./dom.js";
+import { $, el, icon, keyed, patch, percent, pick, range, say, svg } from "./dom.js";
 import { layOut } from "./layout.js";
-import { layersOf, stateOf } from "./room.js";
+import { byName, isBlocked, layersOf, shownName, stateOf, STATES, symbolOf } from "./room.js";
 
 const ROOMY = 3; // more rows or columns than this get small cards
 const MAX_LINKS = 60; // more lines than this are a blur
-const STATES = { suspect: "not answering", dead: "offline", left: "has left", draining: "paused", refused: "not admitted" };
+const LOADS = { claimed: "about to load", proving: "being checked" }; // their progress starts again at 0
 let view = null;
 let answer = null;
 
 // `shown`: {hops, recoveries, running, timings}, or undefined for no route.
 export function showPicture(current, shown) {
-  view = current;
+  view = { ...current, devices: current.devices.filter((device) => !isBlocked(device)) };
   const hasLayers = (hop) => view.devices.some((device) => device.node_id === hop.node && layersOf(device));
   answer = shown?.hops.every(hasLayers) ? shown : undefined;
-  const devices = [...view.devices].sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  const devices = view.devices.sort(byName);
   const holders = devices.filter(layersOf).map((device) => ({ device, layers: layersOf(device) }));
   const others = devices.filter((device) => !layersOf(device));
   const { cells, rows, columns } = layOut(holders, view.hive.num_layers);
@@ -57,31 +57,28 @@ function fillCard({ firstElementChild: card }, device) {
   card.dataset.state = state;
   card.dataset.hop = Boolean(hop);
   card.title = device.node_id === view.self ? `${device.name}, which serves this page` : device.name;
-  card.style.setProperty("--progress", state === "loading" ? device.loading.progress : 1);
-  patch(card.querySelector(".orb"), [icon(symbolOf(device, state))]);
+  card.style.setProperty("--progress", state === "loading" && device.loading.stage !== "proving" ? device.loading.progress : 1);
+  patch(card.querySelector(".orb"), [icon(symbolOf(device))]);
   say(card.querySelector("b"), device.name);
   say(card.querySelector(".layers"), layersOf(device) ? `layers ${range(layersOf(device))}` : "");
   say(card.querySelector(".facts"), device.beacon_only ? "beacon only" : (pick(STATES, state, null) ?? caption(device, hop)));
 }
 
-function symbolOf(device, state) {
-  if (state === "dead") return "close";
-  if (device.device !== "cpu") return "gpu";
-  return device.status.battery_pct === null ? "desktop" : "laptop";
-}
+// A step may compute several tokens, so a hop's time is shown only as its share of the route's.
+const timeOf = (hops) => hops.reduce((sum, hop) => sum + hop.compute_ms + hop.wire_ms, 0);
 
 // The one fact that matters most about a live device.
 function caption(device, hop) {
   const health = device.status;
-  if (device.loading) return `loading, ${percent(device.loading.progress)}`;
+  if (device.loading) return pick(LOADS, device.loading.stage, `${device.loading.stage}, ${percent(device.loading.progress)}`);
   if (hop && answer.running) return "answering";
   if (device.one_way) return "one-way link";
   if (health.jammed) return "too busy";
   if (health.temp_c >= 85) return `hot, ${Math.round(health.temp_c)} °C`;
   if (health.on_ac === false) return `battery ${health.battery_pct ?? "?"} %`;
-  if (hop?.compute_ms) return `${ms(hop.compute_ms + hop.wire_ms)} a token`;
+  if (hop?.compute_ms) return `${percent(timeOf([hop]) / timeOf(answer.hops))} of the time`;
   if (device.layers) return device.admitted === null ? "being checked" : "ready";
-  return device.otherModels.join(", ") || "no layers";
+  return device.otherModels.map(shownName).join(", ") || "no layers";
 }
 
 // --- lines ---

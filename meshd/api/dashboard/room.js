@@ -1,43 +1,77 @@
-// What the room's document (GET /mesh/room) means for one model: its devices, and whether it can answer. Pure.
+// What the room's document (GET /mesh/room) means for one model: its devices, and whether it can answer.
 
-import { count, duration, percent, range } from "./dom.js";
+import { count, duration, percent, pick, range } from "./dom.js";
 
 const RATE_WINDOW_MS = 60000;
 const RATE_MIN_MS = 2000;
 const ASK_NOW = "You can ask now. The answer starts as soon as the model is ready.";
 const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
 
-export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state);
+export const STATES = {
+  suspect: "not answering",
+  dead: "offline",
+  left: "has left",
+  draining: "drained",
+  refused: "not admitted",
+  blocked: "removed",
+};
+let typedNames = {};
+
+// The short name that somebody typed for a model, else the room's name for it. Requests use the latter.
+export const shownName = (model) => pick(typedNames, model, model);
+export const fullName = (shown) => Object.keys(typedNames).find((model) => typedNames[model] === shown) ?? shown;
+export function learnNames(room) {
+  typedNames = { ...typedNames, ...room.typed_names }; // old chats show models that have gone
+}
+
+export const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
+export const isBlocked = (peer) => peer.admission === "on the block list";
+export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state) && !isBlocked(peer);
 export const isLoopback = (host) => /^(127(\.\d+){3}|localhost|\[::1\])$/.test(host);
 export const layersOf = (device) => device.layers ?? device.loading?.layers ?? null;
 
 export function stateOf(device) {
+  if (isBlocked(device)) return "blocked";
   if (device.state !== "alive") return device.state;
   if (device.admitted === false || device.incompatible) return "refused";
   return device.loading ? "loading" : "alive";
 }
 
-const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
+export function symbolOf(device) {
+  if (device.state === "dead") return "close";
+  if (device.device !== "cpu") return "gpu";
+  return device.status.battery_pct === null ? "desktop" : "laptop";
+}
 
-// Returns {model, models, self, hive, devices, status}. A device is a peer whose layers are those of this model.
+// A stage of `meshd pull`, or none while devices load their layers.
+export const stageLabel = (stage) => (!stage ? "Loading" : ["download", "waiting"].includes(stage) ? "Downloading" : "Preparing");
+
+export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
+
+// Returns {model, models, listed, self, hive, devices, status, alone}. A device is a peer whose layers are those of this model.
+// `alone` returns the models of which only the device of that name has some layers.
 // A `wanted` model that no device serves yet has only its line of the room's list.
 export function viewOf(room, wanted) {
   const listed = room.room_models ?? [];
-  const unserved = listed.find(({ name, digest }) => name === (wanted || room.hive.model || name) && (!digest || digest !== room.hive.digest));
+  const unserved = listed.find(
+    ({ name, digest }) => name === (wanted || room.hive.model || name) && (!digest || digest !== room.hive.digest),
+  );
   const { hive } = room;
   const peers = [room.peers.self, ...room.peers.peers].filter(Boolean);
   const devices = peers.map((peer) => deviceOf(peer, hive));
   const models = modelsOf(peers, hive, listed);
   const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && state === "failed");
   const status = line ? statusOfListed(line) : statusOf(room, devices);
-  return { model: unserved?.name ?? hive.model ?? "", models, self: room.status.node_id, hive, devices, status };
+  const needs = (name) => (each) => each.single.some(([, , holder]) => holder === name);
+  const alone = (name) => [hive, ...room.other_hives].filter(needs(name)).map((each) => each.model);
+  return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, alone };
 }
 
 function statusOfListed({ state, stage, progress, reason }) {
   if (state === "failed") return { kind: "broken", label: "Cannot answer", text: reason };
   if (state === "ready") return { kind: "ready", label: "Ready", text: "" };
   if (state === "idle") return IDLE;
-  return { kind: "loading", label: stage === "download" ? "Downloading" : "Loading", text: ASK_NOW, progress };
+  return { kind: "loading", label: stageLabel(stage), text: ASK_NOW, progress };
 }
 
 function deviceOf(peer, hive) {
@@ -67,7 +101,7 @@ function statusOf({ hive, status }, devices) {
   const text = ASK_NOW;
   if (node.pull) {
     const { stage, progress } = node.pull;
-    return { kind: "loading", label: stage === "download" ? "Downloading" : "Preparing", text, progress };
+    return { kind: "loading", label: stageLabel(stage), text, progress };
   }
   if (hive.arriving.length) {
     const fetching = present.some((device) => device.loading?.stage === "fetching");
@@ -80,7 +114,8 @@ function statusOf({ hive, status }, devices) {
   const electing = node.reason === "holds no layers yet" || present.some((device) => device.modelState === "starting");
   if (electing) return { kind: "loading", label: "Starting", text };
   if (node.state === "failed") return { kind: "broken", label: "Cannot answer", text: `${node.name}: ${node.reason}` };
-  if (!hive.model) return { kind: "empty", label: "No model yet", text: "Start one in a terminal on any device of the room:" };
+  if (!hive.model)
+    return { kind: "empty", label: "No model yet", text: "Choose one here, or run `meshd run smollm2-135m` on any device." };
   const advice = node.reason ? `${node.name}: ${node.reason}` : "Bring one back, or invite another.";
   const gaps = hive.missing.map(range).join(", ");
   return { kind: "broken", label: "Cannot answer", text: `No device serves layers ${gaps}. ${advice}` };

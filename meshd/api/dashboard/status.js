@@ -1,13 +1,13 @@
 // The room's state beside the chat: the model picker, the status pills and the notice above the message box.
 
-import { $, count, el, keyed, patch, say } from "./dom.js";
+import { $, count, el, keyed, patch, prose, say } from "./dom.js";
 import { isGuest } from "./key.js";
 import { openModels } from "./models.js";
-import { headline, isLoopback, isPresent, withSample } from "./room.js";
-import { announce, button, command } from "./widgets.js";
+import { headline, isLoopback, isPresent, shownName, withSample } from "./room.js";
+import { announce, button } from "./widgets.js";
 
 const MAX_LINKS = 8;
-const ADD = { name: "Add a model…" }; // the picker's last entry
+const ADD = { name: "Add or remove models…" }; // the picker's last entry
 let samples = [];
 let sampledModel = "";
 
@@ -30,9 +30,8 @@ export function showStatus({ model, models, devices, status }, chosen) {
   $("notice").hidden = ready;
   patch($("notice"), [
     el("b", {}, headline(status, samples)),
-    el("p", {}, status.text),
+    el("p", {}, prose(status.text)),
     status.progress !== undefined && el("progress", { value: status.progress, "aria-label": status.label }),
-    status.kind === "empty" && command("meshd run smollm2-135m"),
     status.kind === "empty" && !isGuest() && button("Add a model", openModels),
   ]);
 }
@@ -71,10 +70,10 @@ function picker(models, chosen) {
     isGuest() ? models : [...models, ADD],
     ({ name }) => name,
     make,
-    (option, { name, note }) => say(option, note ? `${name} (${note})` : name),
+    (option, { name, note }) => say(option, note ? `${shownName(name)} (${note})` : name),
   );
   if ($("model").value !== chosen) $("model").value = chosen;
-  say($("model-name"), chosen.split("/").at(-1));
+  say($("model-name"), shownName(chosen).split("/").at(-1));
 }
 
 function pills(kind, label, short) {

@@ -1,6 +1,6 @@
 // The event log in words: all of it in Details, and the latest arrivals and losses under the picture.
 
-import { $, el, keyed, ms, pick, shape } from "./dom.js";
+import { $, el, keyed, ms, pick, prose, shape } from "./dom.js";
 
 const KEPT = 60;
 const HEADLINES = 3;
@@ -41,6 +41,7 @@ const WORDS = {
   covered: ["alive", (event) => event.text ?? ""],
   gap_critical: ["error", (event) => event.text ?? ""],
   drain: ["draining", (event) => (event.reason ? `hands over its work: ${event.reason}` : "takes work again")],
+  order: ["draining", (event) => `has the order ${event.text}`],
   leaving: ["left", () => "is stopping"],
   stage: ["loading", (event) => event.text ?? ""],
   claim: ["loading", (event) => event.text ?? ""],
@@ -70,5 +71,5 @@ function row(event, table, who) {
     hourCycle: "h23",
   });
   const about = ["failover", "recovered"].includes(event.ev) ? "" : `${event.name ?? ""} `;
-  return el("li", {}, shape(state), el("span", {}, about, words(event, who)), el("time", { class: "muted" }, time));
+  return el("li", {}, shape(state), el("span", {}, about, prose(words(event, who))), el("time", { class: "muted" }, time));
 }

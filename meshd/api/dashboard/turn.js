@@ -1,8 +1,9 @@
 // One turn of a chat on the screen: the question, the answer, and the devices that computed it.
 
-import { thumbnail } from "./attachments.js";
-import { el, icon, patch, say } from "./dom.js";
+import { sheet, thumbnail } from "./attachments.js";
+import { el, icon, patch, prose, say } from "./dom.js";
 import { markdown } from "./markdown.js";
+import { shownName } from "./room.js";
 import { button, copyButton, tool } from "./widgets.js";
 
 const drawn = new WeakMap(); // element -> a copy of the turn that it shows
@@ -11,8 +12,9 @@ const drawn = new WeakMap(); // element -> a copy of the turn that it shows
 export const isSendKey = (event) =>
   event.key === "Enter" && !event.shiftKey && !event.isComposing && !matchMedia("(pointer: coarse)").matches;
 
-// `askAgain` takes a question that replaces this turn.
-export function makeTurn(askAgain) {
+// `actions`: {ask(question), correct(answer), show(version)}. Each makes or shows another version of this turn.
+export function makeTurn({ ask, correct, show }) {
+  const turn = () => drawn.get(item);
   const mine = el(
     "div",
     { class: "mine" },
@@ -20,27 +22,38 @@ export function makeTurn(askAgain) {
     el(
       "span",
       { class: "redo" },
-      tool("edit", "Edit", () => edit(mine, drawn.get(item).question, askAgain)),
+      tool("edit", "Edit", () => edit(mine, turn().question, "Send", ask)),
     ),
     el("p", { class: "words", dir: "auto" }),
   );
-  const copy = copyButton("Copy answer", () => drawn.get(item).answer);
-  const retry = el(
+  const words = el("div", { class: "words", dir: "auto" });
+  const step = (symbol, label, by) => tool(symbol, label, () => show(turn().version + by));
+  const versions = el(
+    "span",
+    { class: "versions" },
+    step("left", "Previous version", -1),
+    el("span", { class: "muted" }),
+    step("right", "Next version", 1),
+  );
+  const redo = el(
     "span",
     { class: "redo" },
-    tool("retry", "Retry", () => askAgain(drawn.get(item).question)),
+    tool("retry", "Retry", () => ask(turn().question)),
+    tool("edit", "Edit the answer", () => edit(words, turn().answer, "Save", correct)),
+    versions,
   );
+  const copy = copyButton("Copy answer", () => turn().answer);
   const theirs = el(
     "div",
     { class: "theirs" },
     el("h2"),
     el("details", { class: "reasoning" }, el("summary"), el("p")),
-    el("div", { class: "words", dir: "auto" }),
+    words,
     el("div", { class: "remarks" }),
     el(
       "div",
       { class: "row" },
-      el("span", { class: "actions" }, copy, retry),
+      el("span", { class: "actions" }, copy, redo),
       el("span", { class: "hops" }),
       el("span", { class: "how muted" }),
     ),
@@ -51,43 +64,51 @@ export function makeTurn(askAgain) {
 
 export function fillTurn(item, turn, running) {
   const part = (selector) => item.querySelector(selector);
-  if (drawn.get(item)?.answer !== turn.answer) patch(part(".theirs .words"), markdown(turn.answer));
-  if (drawn.get(item)?.pictures !== turn.pictures) part(".thumbnails").replaceChildren(...turn.pictures.map(thumbnail));
+  const before = drawn.get(item);
+  if (before?.answer !== turn.answer) patch(part(".theirs .words"), markdown(turn.answer));
+  if (before?.pictures !== turn.pictures || before.files !== turn.files)
+    part(".thumbnails").replaceChildren(...turn.pictures.map(thumbnail), ...turn.files.map(sheet));
   drawn.set(item, { ...turn });
+  const [previous, place, next] = part(".versions").children;
+  part(".versions").hidden = turn.others.length === 0;
+  say(place, `${turn.version + 1} / ${turn.others.length + 1}`);
+  previous.setAttribute("aria-disabled", turn.version === 0); // a disabled button would lose the focus
+  next.setAttribute("aria-disabled", turn.version === turn.others.length);
   item.setAttribute("aria-busy", running);
   say(part(".mine .words"), turn.question);
-  say(part(".theirs h2"), turn.model || "The room");
+  say(part(".theirs h2"), shownName(turn.model) || "The room");
   part(".reasoning").hidden = !turn.reasoning;
   say(part(".reasoning summary"), running && !turn.answer ? "Thinking …" : "Thoughts");
   say(part(".reasoning p"), turn.reasoning);
   patch(part(".remarks"), [
     ...turn.recoveries.map((text) => el("p", { class: "recovery" }, icon("swap"), text)),
-    turn.error && el("p", { class: "failed" }, turn.error),
+    turn.error && el("p", { class: "failed" }, el("span", {}, prose(turn.error))),
   ]);
   say(part(".hops"), turn.route.join(" → "));
   say(part(".how"), [turn.speed, turn.note].filter(Boolean).join(" · ") || (running || turn.error ? "" : "not finished"));
 }
 
-function edit(mine, question, askAgain) {
+// Puts an editor in the place of `shown`. It stays open if `take` refuses the text.
+function edit(shown, text, verb, take) {
+  if (shown.hidden) return;
+  const opener = document.activeElement;
   const close = () => {
     editor.remove();
-    mine.hidden = false;
-    mine.querySelector("button").focus();
+    shown.hidden = false;
+    opener.focus();
   };
-  const send = () => {
-    close();
-    askAgain(field.value);
-  };
+  const send = () => take(field.value) && close();
   const keydown = (event) => {
     if (event.key === "Escape") close();
     if (!isSendKey(event)) return;
     event.preventDefault();
     send();
   };
-  const field = el("textarea", { rows: 3, dir: "auto", "aria-label": "Edit your message", on: { keydown } }, question);
-  const editor = el("div", { class: "editor row" }, field, button("Cancel", close), button("Send", send));
-  mine.hidden = true;
-  mine.after(editor);
+  const rows = Math.min(14, 2 + text.split("\n").length + Math.floor(text.length / 80));
+  const field = el("textarea", { rows, dir: "auto", "aria-label": "Edit the message", on: { keydown } }, text);
+  const editor = el("div", { class: "editor row" }, field, button("Cancel", close), button(verb, send));
+  shown.hidden = true;
+  shown.after(editor);
   field.focus();
-  field.setSelectionRange(question.length, question.length);
+  field.setSelectionRange(text.length, text.length);
 }

@@ -5,7 +5,9 @@ import { $, el, icon, say } from "./dom.js";
 const TOAST_MS = 10000;
 let toastTimer = null;
 
-export const button = (label, click) => el("button", { type: "button", class: "button", on: { click } }, label);
+// `name` tells screen readers apart buttons that have the same label.
+export const button = (label, click, name) =>
+  el("button", { type: "button", class: "button", "aria-label": name, on: { click } }, label);
 
 export const tool = (symbol, label, click) =>
   el("button", { type: "button", class: "tool", "aria-label": label, title: label, on: { click } }, icon(symbol));
