@@ -31,6 +31,8 @@ from meshd.system.socket_owner import ROOT
 _PROXY_SIGNS = ("via", "forwarded", "x-forwarded-", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
 _OWN_PAGE = "x-mesh-page"  # the dashboard sends it; a page of another site cannot, unless its preflight is allowed
 _HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
+# DEVICE.TAILNET.ts.net, where a second device of one name gets "-1". Only Tailscale sets the addresses of these names.
+_MAGIC_DNS = re.compile(r"([a-z0-9-]{1,63})\.[a-z0-9-]{1,63}\.ts\.net")
 _ORIGIN = re.compile(r"[!-~]{1,300}")
 
 
@@ -46,7 +48,7 @@ class KeyRefused(Unauthorized):
 def check_host(request: Request, authority: str | None, names: frozenset[str]) -> None:
     """Raise Forbidden unless the Host (or the absolute target's authority) is loopback, an IP literal or one of ``names``.
 
-    A request without any (HTTP/1.0) passes: browsers always send one.
+    A name may be in Tailscale's long form. A request without any (HTTP/1.0) passes: browsers always send one.
     """
     for host in (authority, request.headers.get("host")):
         if host is not None and not _own_host(host, names):
@@ -68,6 +70,8 @@ def _host_name(host: str) -> str:
 def _own_host(host: str, names: frozenset[str]) -> bool:
     name = _host_name(host)
     if name == "localhost" or name.endswith(".localhost") or name in names:
+        return True
+    if (magic := _MAGIC_DNS.fullmatch(name)) and not names.isdisjoint((magic[1], re.sub(r"-\d+\Z", "", magic[1]))):
         return True
     try:
         ipaddress.ip_address(name.partition("%")[0])

@@ -1,8 +1,9 @@
 """Selects the addresses that this node advertises.
 
-Selection is per interface: with a VPN up, the default route's address is the tunnel's, which peers cannot reach. Loopback,
-wildcard, tunnel and virtual bridge addresses are skipped, but a node bound to one address advertises it. Link-local IPv4 is the
-last resort (a direct cable, or no DHCP). Peers try our packets' source address (``Member.source``) before any of these.
+Selection is per interface: with a VPN up, the default route's address is the tunnel's, which neighbours may not reach.
+The addresses of WireGuard and Tailscale follow those of the LAN, for peers in other places. Loopback, wildcard, other tunnels and
+virtual bridges are skipped, but a node bound to one address advertises it. Link-local IPv4 stands in for a LAN address (a direct
+cable, or no DHCP). Peers keep to the first address that answers them (`sites`).
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ from meshd.gossip.messages import MAX_ADDRESSES
 from meshd.vocabulary import Endpoint
 
 _NOT_FOR_PEERS: Final = (
-    *("tun", "tap", "utun", "ppp", "wg", "tailscale", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
+    *("tun", "tap", "utun", "ppp", "zt", "ipsec", "gre", "sit", "teredo", "isatap"),
     *("docker", "br-", "virbr", "cni", "flannel", "cali", "vmnet", "vboxnet", "lxcbr", "lxdbr", "podman"),
     *("awdl", "llw", "bridge10"),  # macOS: AirDrop and virtual machines; bridge0 is a Thunderbolt cable
     *("rmnet", "ccmni", "v4-"),  # Android: mobile data
-    *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "Tailscale", "ZeroTier", "OpenVPN"),  # Windows
+    *("vEthernet (WSL", "vEthernet (Default", "VMware", "VirtualBox", "ZeroTier", "OpenVPN"),  # Windows
 )
+_VPNS: Final = ("wg", "tailscale", "utun", "Tailscale", "WireGuard")  # macOS calls every tunnel utun
+_TAILNET: Final = (ipaddress.ip_network("100.64.0.0/10"), ipaddress.ip_network("fd7a:115c:a1e0::/48"))
 _INTERFACES: Final = Path("/sys/class/net")
 _UP: Final = 0x1
 _POINT_TO_POINT: Final = 0x10
@@ -42,6 +45,21 @@ class Interface:
     addresses: tuple[str, ...]
     up: bool = True
     point_to_point: bool = False
+    wireguard: bool = False  # by Linux's word: wg-quick names an interface after its file
+
+    @property
+    def is_vpn(self) -> bool:
+        """Whether it leads to other devices by WireGuard or Tailscale. Mobile networks use Tailscale's IPv4 range too."""
+        in_tailnet = any(address in network for address in self.ips for network in _TAILNET)
+        return self.wireguard or self.name.startswith(_VPNS) or (self.name.startswith("tun") and in_tailnet)
+
+    @property
+    def is_lan(self) -> bool:
+        return not (self.is_vpn or self.point_to_point or self.name.startswith(_NOT_FOR_PEERS))
+
+    @property
+    def ips(self) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+        return [ipaddress.ip_address(literal.partition("%")[0]) for literal in self.addresses]
 
 
 def interfaces() -> list[Interface]:
@@ -58,6 +76,7 @@ def interfaces() -> list[Interface]:
             _addresses(adapter),
             up=bool(flags & _UP) and _read(adapter.name, "carrier") != "0",  # "0": no cable or radio is connected
             point_to_point=bool(flags & _POINT_TO_POINT),
+            wireguard="DEVTYPE=wireguard" in _read(adapter.name, "uevent"),
         )
         for adapter in adapters
         for flags in [_flags(adapter.name)]
@@ -100,21 +119,36 @@ def advertised(bound: Endpoint, advertise: Endpoint | None, present: Iterable[In
     """Return the addresses to advertise, best first: ``--advertise``, else the bound one, else the interfaces'."""
     if advertise is not None:
         return (Endpoint(advertise.host, advertise.port or bound.port),)
-    wildcard = _wildcard_version(bound.host)
-    if wildcard is None:
+    if _wildcard_version(bound.host) is None:
         return (bound,)
+    interfaces = list(present)
+    vpn = in_vpns(bound, interfaces)[: MAX_ADDRESSES // 2]
+    lan = _ranked(bound, (each for each in interfaces if each.is_lan), link_local=True)
+    return (*lan[: MAX_ADDRESSES - len(vpn)], *vpn)
+
+
+def in_vpns(bound: Endpoint, present: Iterable[Interface]) -> tuple[Endpoint, ...]:
+    """Return the addresses of WireGuard and Tailscale at which a socket that is ``bound`` so listens."""
+    vpns = [each for each in present if each.is_vpn]
+    if _wildcard_version(bound.host) is None:
+        return (bound,) if any(bound.host in each.addresses for each in vpns) else ()
+    return _ranked(bound, vpns, link_local=False)
+
+
+def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) -> tuple[Endpoint, ...]:
+    wildcard = _wildcard_version(bound.host)
     found = [
         (not interface.name.startswith(_WIRES_FIRST), not address.is_private, interface.name, address)
         for interface in present
-        if interface.up and not interface.point_to_point and not interface.name.startswith(_NOT_FOR_PEERS)
-        for address in (ipaddress.ip_address(literal.partition("%")[0]) for literal in interface.addresses)
+        if interface.up
+        for address in interface.ips
         if address.version == wildcard and not (address.is_loopback or address.is_unspecified or address.is_multicast)
     ]
     told = [each for each in found if not each[-1].is_link_local]
-    if not told and wildcard == 4:  # those of IPv6 mean nothing without the name of the peer's interface
+    if not told and link_local and wildcard == 4:  # those of IPv6 mean nothing without the name of the peer's interface
         told = found
     ranked = sorted(told, key=lambda each: (*each[:-1], str(each[-1])))
-    return tuple(dict.fromkeys(Endpoint(str(address), bound.port) for *_, address in ranked))[:MAX_ADDRESSES]
+    return tuple(dict.fromkeys(Endpoint(str(address), bound.port) for *_, address in ranked))
 
 
 def advertised_http(bound: Endpoint, advertise: Endpoint | None) -> Endpoint:

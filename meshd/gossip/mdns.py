@@ -207,7 +207,7 @@ async def survey(bound: Endpoint) -> list[str]:
     present = await trio.to_thread.run_sync(interfaces)
     lines: list[str] = []
     async with trio.open_nursery() as nursery:
-        for interface in present:
+        for interface in (each for each in present if each.is_lan):  # a tunnel carries no multicast
             told = {endpoint.host for endpoint in advertised(bound, None, [replace(interface, up=True)])}
             for host in [host for host in interface.addresses if host in told][:1]:
                 if interface.up:

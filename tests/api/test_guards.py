@@ -158,6 +158,8 @@ def test_own_hosts(host: str) -> None:
         "evil.com:8090",
         "localhost.evil.com",
         "n1.evil.com",
+        "n2.tail1234.ts.net",
+        "n1.tail1234.ts.net.evil.com",
         "",
         "127.0.0.1.evil.com",
         "evil.com@n1",
@@ -167,6 +169,11 @@ def test_own_hosts(host: str) -> None:
 def test_foreign_hosts(host: str) -> None:
     with pytest.raises(Forbidden, match="--host-names"):
         GUARDS.page(request(host=host), None)
+
+
+@pytest.mark.parametrize("host", ["n1.tail1234.ts.net:8090", "N1-2.cat-crocodile.ts.net.", "[fd7a:115c:a1e0::1]:8090"])
+def test_a_device_knows_its_names_in_a_tailnet(host: str) -> None:
+    GUARDS.page(request(host=host), None)
 
 
 def test_an_absolute_target_is_checked_too() -> None:

@@ -36,8 +36,8 @@ def test_d07_the_lan_address_is_told_and_the_tunnels_is_not() -> None:
 @pytest.mark.parametrize(
     "other",
     [
-        Interface("wg0", ("10.3.0.1",)),
-        Interface("tailscale0", ("100.64.0.1",)),
+        Interface("wg0", ("10.3.0.1",), up=False),
+        Interface("rmnet0", ("100.64.0.1",)),
         Interface("weird", ("10.4.0.1",), point_to_point=True),
         Interface("eth1", ("10.5.0.1",), up=False),
         Interface("docker0", ("169.254.3.4",)),
@@ -45,6 +45,26 @@ def test_d07_the_lan_address_is_told_and_the_tunnels_is_not() -> None:
 )
 def test_d07_what_peers_cannot_reach_is_not_told(other: Interface) -> None:
     assert hosts(ANY, other) == []
+
+
+@pytest.mark.parametrize(
+    "vpn",
+    [
+        Interface("wg0", ("10.3.0.1", "fd00::3"), point_to_point=True),
+        Interface("home", ("10.3.0.1", "fd00::3"), point_to_point=True, wireguard=True),
+        Interface("tailscale0", ("100.64.0.1", "fd7a:115c:a1e0::1", "fe80::3%tailscale0"), point_to_point=True),
+        Interface("tun0", ("100.64.0.1", "fd7a:115c:a1e0::1"), point_to_point=True),
+        Interface("utun4", ("100.64.0.1", "fd7a:115c:a1e0::1")),
+    ],
+)
+def test_the_address_of_wireguard_or_tailscale_is_told_after_the_lans(vpn: Interface) -> None:
+    four, six = vpn.addresses[:2]
+    assert hosts(ANY, vpn, DOCKER, LAN) == ["10.77.0.2:8091", f"{four}:8091"]
+    assert hosts(ANY6, vpn, LAN) == ["[2001:db8::2]:8091", f"[{six}]:8091"]
+    many = [Interface(f"eth{i}", (f"10.1.{i}.2",)) for i in range(30)]
+    assert hosts(ANY, vpn, *many)[15:] == [f"{four}:8091"]
+    assert addresses.in_vpns(Endpoint(four, 1), [vpn, LAN]) == (Endpoint(four, 1),)
+    assert addresses.in_vpns(Endpoint("10.77.0.2", 1), [vpn, LAN]) == ()
 
 
 def test_a_link_local_address_is_told_only_where_there_is_no_other() -> None:
