@@ -9,10 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from types import MappingProxyType
+from typing import Final
 
 from meshd.signals import Signal
 from meshd.vocabulary import BARRED, Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
+
+_ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
+_LONGEST_ALLOWANCE_S: Final = 4.0
+
+
+def allowance_s(far_ms: float) -> float:
+    """How much longer to wait for a node that is so far away than for one on the LAN."""
+    return min(_ALLOWED_TRIPS * far_ms / 1000, _LONGEST_ALLOWANCE_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +42,7 @@ class Member:
     via: str = ""  # how it was discovered: a discovery channel, join, hello, gossip, remembered
     source: Endpoint | None = None  # the address its packets come from
     beacon_only: bool = False  # heard by beacon, although ``state`` is dead
+    far_ms: float = 0.0  # the least recent round trip, if the node is at another site
 
     @property
     def reported_state(self) -> NodeStatus:
@@ -122,6 +133,23 @@ class Directory:
     def holders(self, digest: str) -> list[Member]:
         """Routable members of that model, in a stable order."""
         return [m for _, m in sorted(self.members.items()) if m.routable and m.advert.offer.digest == digest]
+
+    def far_ms(self, node_id: NodeId) -> float:
+        """`Member.far_ms`; 0 for a stranger."""
+        member = self.members.get(node_id)
+        return member.far_ms if member else 0.0
+
+    def site_of(self, node_id: NodeId) -> str | None:
+        """The name of a far node's site; None for a near one. Far nodes of released versions all have the name ""."""
+        return self.members[node_id].advert.site if self.far_ms(node_id) else None
+
+    def crossing_ms(self, nodes: Iterable[NodeId]) -> float:
+        """How long a token spends between sites, on its way from here through ``nodes`` and back.
+
+        This node knows only its own round trips. Two other sites are taken to be as far apart as the further one is from here.
+        """
+        legs = pairwise((self.self_id, *nodes, self.self_id))
+        return sum(max(self.far_ms(a), self.far_ms(b)) / 2 for a, b in legs if self.site_of(a) != self.site_of(b))
 
     def label(self, node_id: NodeId) -> str:
         """The node's name, made unique (``name~3fa2``) where two members share it."""

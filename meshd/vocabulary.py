@@ -347,6 +347,7 @@ class Advert:
     former: NodeId | None = None  # the identity this device gave up to a clone of its disk
     free_bytes: int | None = None  # unassigned memory, if the node shares it among models
     focus: int = 0  # local, see `focused`
+    site: str = ""  # the same for nodes near each other (`gossip.sites`); "" while no member is far
 
     @property
     def offer(self) -> Offer:

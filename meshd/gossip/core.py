@@ -1,8 +1,8 @@
 """The sans-I/O core of SWIM gossip: tracks membership and decides what to send.
 
 ``receive``, ``tick`` and the reports return effects. Call ``tick`` at ``deadline()``. ``now`` is monotonic seconds. The core
-composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`, `seeds` and `sightings` over one
-`state`.
+composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`, `seeds`, `sites` and `sightings`
+over one `state`.
 
 Rules of evidence:
 * Only a member's own packet, or an answer on its link (`heard`), updates its last-heard time.
@@ -13,6 +13,7 @@ Rules of evidence:
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from random import Random
 
 from meshd.directory import Member
@@ -28,6 +29,7 @@ from meshd.gossip.refutation import LocalAdvert, Refutation
 from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.sightings import Sightings
+from meshd.gossip.sites import Sites
 from meshd.gossip.state import Changed, Effect, Event, Exchange, GossipState
 from meshd.gossip.window_detector import WindowDetector
 from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, understands
@@ -62,6 +64,7 @@ class GossipCore:
         self._dialer = SeedDialer(self._room, self._refutation)
         self.sightings = Sightings(self._room, self._table, self._dialer)
         self._spreader = Spreader(self._room)
+        self._sites = Sites(self._room)
         self._health = Health()
         self._detector.start(now)
         self._dialer.start(now)
@@ -111,6 +114,13 @@ class GossipCore:
         record = self._room.records.get(node_id)
         return tuple(record.endpoints()) if record is not None else ()
 
+    def detours_to(self, node_id: NodeId) -> tuple[Endpoint, ...]:
+        """A member's advertised addresses that are worse than the one at which it answers."""
+        record = self._room.records.get(node_id)
+        if record is None or record.advert is None:
+            return ()
+        return tuple(each for each in record.advert.addresses if record.source in record.better_than(each))
+
     # --- inputs from the daemon
 
     def join(self, endpoints: Iterable[Endpoint], now: float, *, via: str = "join") -> list[Effect]:
@@ -129,7 +139,7 @@ class GossipCore:
         drained = advert.draining != self._local.advert.draining
         if advert.addresses != self._local.advert.addresses:
             self._dialer.candidates.moved()
-        if self._local.change(advert, now) and drained:
+        if self._local.change(replace(advert, site=self._sites.own), now) and drained:
             self._spreader.everybody(self._room.own_word(advert=True), now)
         return self._done(now)
 
@@ -242,6 +252,9 @@ class GossipCore:
                 self._accuse(record, now)
         elif kind == "sightings":
             self.sightings.timer(now)
+        elif kind == "survey":
+            self._sites.timer(now)
+            self._local.name_site(self._sites.own, now)
         elif kind == "forget":
             self._table.forgotten(NodeId(str(subject)))
         elif kind == "advert":
@@ -295,6 +308,8 @@ class GossipCore:
         else:
             self._spoke(record, datagram, source, now)
         self._detector.received(datagram, sender, source, now)
+        if datagram.kind is Kind.ACK and record is not None:
+            self._sites.answered(record, datagram.seq, now)
         if datagram.kind is Kind.PULL:
             self._requests.give(datagram.wants, source, now)
         return self._done(now)
@@ -303,8 +318,7 @@ class GossipCore:
         record.wire_seen = None
         statement = record.belief.statement
         current = statement is not None and statement.digest == datagram.digest
-        if current or record.source is None:
-            record.source = source
+        self._sites.heard_at(record, source, now, current=current, ack=datagram.kind is Kind.ACK)
         if not current or record.wants_advert:
             self._requests.ask(record, source, now)
         self._alive(record, now)
@@ -344,6 +358,7 @@ class GossipCore:
                 record.via = self._via(source, *record.endpoints())
             if record.wants_advert:
                 self._requests.ask(record, source, now)
+            self._sites.notice(record, now)
         self._look_for_clones(now)
 
     def _look_for_clones(self, now: float) -> None:
@@ -377,6 +392,7 @@ class GossipCore:
     def _joined(self, record: Record, now: float) -> None:
         """Handle a new or returning member. The first peer triggers a push-pull."""
         self._requests.met(record.node_id)
+        self._sites.notice(record, now)
         if self._room.live_peers == 1:
             self._room.timers.set_earlier(("push-pull", None), now)
 

@@ -12,7 +12,7 @@ A member's own packets prevent a verdict, since it may receive badly. This appli
 current run. The replay window starts empty on each run, so recorded packets could otherwise keep a dead device alive.
 
 A ping is repeated until answered. Each repeat has its own sequence number, so a late ack still gives the right round trip. Each
-goes to the member's next address, so a dead interface costs 125 ms.
+goes to the member's next address, so a dead interface costs 125 ms. Every wait for a far member is longer by its `allowance_s`.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from meshd.directory import allowance_s
 from meshd.gossip.member import Rank, Record
 from meshd.gossip.messages import Accusation, Datagram, Kind, SignedAdvert, pack_accusation
 from meshd.gossip.state import Check, GossipState
@@ -107,8 +108,9 @@ class SwimDetector:
             return
         number = self._next_seq()
         self._probes[number] = probe = _Probe(number, target.node_id, now)
-        timers.set(("late", number), now + settings.ping_timeout_s)
-        timers.set(("verdict", number), now + settings.verdict_s + settings.period_s * self._room.awareness.score)
+        begins = now + allowance_s(target.far_ms)
+        timers.set(("late", number), begins + settings.ping_timeout_s)
+        timers.set(("verdict", number), begins + settings.verdict_s + settings.period_s * self._room.awareness.score)
         self._ping(probe, now)
 
     def _choose(self) -> Record | None:
@@ -254,7 +256,7 @@ class SwimDetector:
         for endpoint in endpoints[:2]:
             seq = self._next_seq()
             self._relays[seq] = _Relay(target, source, their_seq)
-            self._room.timers.set(("relay", seq), now + self._room.settings.nack_after_s)
+            self._room.timers.set(("relay", seq), now + self._room.settings.nack_after_s + record.far_ms / 1000)
             self._room.send(Kind.PING, endpoint, now, seq=seq, first=self._accusation(record), receiver=target)
 
     def _give_up(self, seq: object, now: float) -> None:

@@ -11,7 +11,7 @@ from enum import IntEnum
 from math import log
 from typing import Final
 
-from meshd.directory import Member
+from meshd.directory import Member, allowance_s
 from meshd.errors import BadDatagram
 from meshd.gossip import messages
 from meshd.gossip.messages import MAX_JUMP, Accusation, Statement, short_hash
@@ -120,14 +120,16 @@ class Suspicion:
         return self.started + self.longest_s - share * (self.longest_s - self.shortest_s)
 
 
-def begin(settings: GossipSettings, *, incarnation: int, now: float, members: int, flaps: float) -> Suspicion:
+def begin(
+    settings: GossipSettings, *, incarnation: int, now: float, members: int, flaps: float, far_ms: float = 0.0
+) -> Suspicion:
     """The suspicion of one member in a room of ``members`` (ourselves included).
 
     Where fewer than ``confirmations`` others could confirm, the shortest time holds at once. A member that was wrongly
     accused again and again lately gets up to three times as long: it sits behind a bad radio.
     """
     patience = min(_FLAP_MOST, 1 + _FLAP_STEP * max(0.0, flaps - _FLAPS_FREE)) if settings.flap_damping else 1.0
-    shortest = settings.suspicion_min_s(members) * patience
+    shortest = settings.suspicion_min_s(members) * patience + allowance_s(far_ms)
     wanted = settings.confirmations if settings.lifeguard and members >= settings.confirmations + 2 else 0
     return Suspicion(incarnation, now, shortest, shortest * settings.suspicion_max_mult, wanted)
 
@@ -141,6 +143,10 @@ _STATUS = {
     Rank.LEFT: NodeStatus.LEFT,
 }
 _RTT_WEIGHT = 0.2  # of the newest sample
+FAR_MS: Final = 15.0  # no LAN's least round trip is as long
+_NEAR_MS: Final = 10.0  # a far member is near again below this, so that one at the limit does not flap
+_TRIPS_KEPT: Final = 8
+_TRIPS_TO_BE_FAR: Final = 3  # a busy device or radio makes single ones long; nothing makes them short
 _FLAP_HALF_LIFE_S = 60.0
 _ONE_WAY_AFTER = 2  # probes in a row that only others, TCP or its own packets answered
 
@@ -157,6 +163,10 @@ class Record:
     last_heard_at: float | None = None
     source: Endpoint | None = None
     rtt_ms: float | None = None
+    trips_ms: tuple[float, ...] = ()  # the latest round trips to ``source``
+    far_ms: float = 0.0  # see `Member`
+    surveyed: int = 0  # pings of the survey
+    tried_at: float = -1e9  # when we last pinged the addresses that are better than ``source``
     answered: bool = False  # it answered our current run, so its datagrams are not replays
     via: str = "gossip"
     direct_failures: int = 0
@@ -199,6 +209,26 @@ class Record:
         advertised = self.advert.addresses if self.advert else ()
         return list(dict.fromkeys((*((self.source,) if self.source else ()), *advertised)))
 
+    def better_than(self, endpoint: Endpoint) -> tuple[Endpoint, ...]:
+        """The addresses that the member advertises before this one."""
+        advertised = self.advert.addresses if self.advert else ()
+        return advertised[: advertised.index(endpoint)] if endpoint in advertised else ()
+
+    def moved(self, source: Endpoint) -> None:
+        """Reach the member at ``source`` from now on. Its distance stays until it is measured there."""
+        if source != self.source:
+            self.source, self.trips_ms = source, ()
+
+    @property
+    def seems_far(self) -> bool:
+        """Whether all its latest round trips were long. On one machine that means only that it is busy."""
+        long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if self.far_ms else FAR_MS)
+        return long and not (self.source and self.source.is_loopback)
+
+    @property
+    def distance_known(self) -> bool:
+        return len(self.trips_ms) >= (_TRIPS_TO_BE_FAR if self.seems_far else 1)
+
     def take_blob(self, blob: bytes) -> bool:
         """Keep an advert if the newest statement names it and it can be read; else nothing changes."""
         statement = self.belief.statement
@@ -221,7 +251,8 @@ class Record:
         """Reset local observations when a new run replaces the old one."""
         self.source = self.rtt_ms = self.last_heard_at = self.wire_seen = None
         self.answered = False
-        self.direct_failures = 0
+        self.direct_failures = self.surveyed = 0
+        self.trips_ms, self.tried_at = (), -1e9
         self._flaps = 0.0
         self.health, self.health_at, self.health_body = Health(), None, b""
 
@@ -230,6 +261,9 @@ class Record:
         self.answered = True
         ms = rtt_s * 1000
         self.rtt_ms = ms if self.rtt_ms is None else self.rtt_ms + _RTT_WEIGHT * (ms - self.rtt_ms)
+        self.trips_ms = (*self.trips_ms, ms)[-_TRIPS_KEPT:]
+        if self.distance_known:
+            self.far_ms = min(self.trips_ms) if self.seems_far else 0.0
 
     def flapped(self, now: float) -> None:
         """Count a refuted accusation."""
@@ -258,4 +292,5 @@ class Record:
             incompatible=self.incompatible,
             via=self.via,
             source=self.source,
+            far_ms=self.far_ms,
         )

@@ -238,6 +238,7 @@ class MemberTable:
                 incarnation=record.belief.incarnation,
                 now=now,
                 members=room.members,
+                far_ms=record.far_ms,
                 flaps=record.flaps(now),
             )
         self._time(record)

@@ -162,6 +162,7 @@ class _Advert(Struct, omit_defaults=True):
     projector: _Word = field(name="p", default="")
     task: _Word = field(name="K", default="")
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
+    site: _Id | None = field(name="s", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -198,6 +199,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         former=bytes.fromhex(advert.former) if advert.former else None,
         more=_pack_more(advert.offers[1:offers]),
         free_bytes=advert.free_bytes,
+        site=bytes.fromhex(advert.site) or None,
     )
     # As a dict: a struct with this many fields always takes the long map header.
     while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
@@ -225,6 +227,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         entry=read.entry,
         draining=read.draining,
         former=NodeId(read.former.hex()) if read.former else None,
+        site=read.site.hex() if read.site else "",
     )
 
 

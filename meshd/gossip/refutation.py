@@ -46,6 +46,11 @@ class LocalAdvert:
         self._take(advert, now)
         return True
 
+    def name_site(self, site: str, now: float) -> None:
+        """Publish a new name of this node's site."""
+        if site != self.advert.site and not self.left:
+            self.change(replace(self._pending or self.advert, site=site), now)
+
     def timer(self, now: float) -> None:
         if self._pending is not None:
             self._take(self._pending, now)

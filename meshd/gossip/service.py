@@ -295,6 +295,7 @@ class GossipService:
                 else:
                     self._perform(self._core.receive(payload, sender, source, trio.current_time()))
                     self._links.heard(sender)
+                    self._links.leave_detours(sender, self._core.detours_to(sender))
             except BadDatagram as error:
                 self.rejected[getattr(error, "reason", "schema")] += 1
 

@@ -229,6 +229,7 @@ class Guest:
     role: str
     stream: trio.abc.Stream
     greeting: Greeting
+    host: str  # the peer's
 
 
 class LinkHandshake:
@@ -264,7 +265,7 @@ class LinkHandshake:
                 await greeting.refuse(error)
             raise
         await greeting.answer(self._mine(MAIN))
-        return Guest(node_id, theirs, BULK if theirs.get("role") == BULK else MAIN, stream, greeting)
+        return Guest(node_id, theirs, BULK if theirs.get("role") == BULK else MAIN, stream, greeting, source.host)
 
     async def call(self, transport: trio.SocketStream, endpoint: Endpoint, expect: NodeId | None, role: str) -> Guest:
         """Handshake on an outbound connection. Raises LinkLost, WrongPeer, or the error of ``on_hello``."""
@@ -278,7 +279,7 @@ class LinkHandshake:
             if not error.message.endswith(ITSELF):
                 raise
             theirs = {"node_id": self.node_id}  # older versions refuse a clone without their hello
-        return Guest(self._check(theirs, proven, expect, endpoint), theirs, role, stream, greeting)
+        return Guest(self._check(theirs, proven, expect, endpoint), theirs, role, stream, greeting, endpoint.host)
 
     def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
         """Raise WrongPeer if the id is our own, blocked or unexpected."""

@@ -270,6 +270,10 @@ class LinkTiming:
     idle_silence_s: float = 30.0
 
 
+_OWN_TRIPS: Final = 4  # the ping's own, and those by which TCP's two timeouts grow with the distance
+_LONGEST_TRIP_S: Final = 0.5  # a longer one is a stalled peer's
+
+
 class PeerLink:
     """One connection as a `meshd.links.interface.Link`."""
 
@@ -280,11 +284,14 @@ class PeerLink:
         peer: NodeId,
         *,
         run_id: object = None,
+        host: str = "",
         accept: Callable[[PeerStream], None],
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
     ) -> None:
         self.run_id = run_id
+        self.host = host
+        self.bypassed = False  # a connection to a better address was tried
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
         self.when_stuck: Callable[[], None] = _nothing
         self._peer = peer
@@ -296,6 +303,7 @@ class PeerLink:
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
+        self._least_rtt_s: float | None = None
         self._watchers = 0
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
@@ -342,8 +350,9 @@ class PeerLink:
         return self.usable and self._overdue_s(now) <= self._timing.watched_stuck_s
 
     def _overdue_s(self, now: float) -> float:
-        """Return how long the oldest unanswered ping has waited in silence."""
-        return now - max(min(self._sent_at.values(), default=now), self._last_heard)
+        """Return how long the oldest unanswered ping has waited in silence, beyond what the distance explains."""
+        waited_s = now - max(min(self._sent_at.values(), default=now), self._last_heard)
+        return waited_s - _OWN_TRIPS * min(self._least_rtt_s or 0.0, _LONGEST_TRIP_S)
 
     @property
     def streams(self) -> int:
@@ -539,7 +548,9 @@ class PeerLink:
         sent_at = self._sent_at.get(nonce)
         self._sent_at = {later: at for later, at in self._sent_at.items() if later > nonce}
         if sent_at is not None:
-            sample_ms = (trio.current_time() - sent_at) * 1000
+            sample_s = trio.current_time() - sent_at
+            self._least_rtt_s = sample_s if self._least_rtt_s is None else min(sample_s, self._least_rtt_s)
+            sample_ms = sample_s * 1000
             self._rtt_ms = sample_ms if self._rtt_ms is None else 0.75 * self._rtt_ms + 0.25 * sample_ms
 
     def prune(self) -> None:

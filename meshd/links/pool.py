@@ -198,6 +198,18 @@ class LinkPool:
         if link is not None and link.stuck(trio.current_time()):
             self._begin_to_freshen(node_id)
 
+    def leave_detours(self, node_id: NodeId, detours: Sequence[Endpoint]) -> None:
+        """Dial a node's best address, once for each connection that runs over one of its ``detours``. Open streams stay."""
+        if not detours or self._nursery is None or self._closing:
+            return
+        best = self._addresses(node_id)[:1]
+        hosts = {each.host for each in detours} - {each.host for each in best}
+        for role in (MAIN, BULK):
+            link = self._newest(node_id, role)
+            if link is not None and link.host in hosts and not link.bypassed:
+                link.bypassed = True
+                self._nursery.start_soon(self._bypass, node_id, role, best)
+
     def keeps_to_another(self, node_id: NodeId, run_id: object) -> bool:
         """Whether a run of that node other than ``run_id`` answers. A node that restarted has closed its links, so the two runs
         are on two devices: a cloned disk."""
@@ -308,6 +320,12 @@ class LinkPool:
         with contextlib.suppress(MeshdError):
             await self._shared_dial(node_id, MAIN, self._settings.fresh_wait_s)
 
+    async def _bypass(self, node_id: NodeId, role: str, best: Sequence[Endpoint]) -> None:
+        try:
+            await self._race(best, node_id, role, self._settings.connect_s)
+        except MeshdError as error:
+            _log.debug("the link to %s keeps its detour: %s", node_id, error)
+
     def _may_dial(self, node_id: NodeId) -> tuple[Endpoint, ...]:
         self._door.admit(node_id, None)
         addresses = tuple(self._addresses(node_id))
@@ -394,6 +412,7 @@ class LinkPool:
             guest.greeting.mux,
             guest.node_id,
             run_id=guest.hello.get("boot"),
+            host=guest.host,
             accept=self._offer,
             early=guest.greeting.early,
             timing=self._settings.timing,

@@ -108,6 +108,24 @@ async def until(condition: Callable[[], object]) -> None:
         await trio.sleep(0.005)
 
 
+def test_a_link_over_a_detour_gives_way_to_one_over_the_best_address() -> None:
+    async def test() -> None:
+        book: dict[NodeId, Sequence[Endpoint]] = {}
+        a, b = Node(KEYS[0], RING, book), Node(KEYS[1], RING, book)
+        async with room(a, b, book=book):
+            detour = Endpoint("localhost", b.endpoint.port)
+            old = await a.pool.dial(detour)
+            for _ in range(3):
+                a.pool.leave_detours(b.node_id, [detour])
+            await until(lambda: a.pool.live(b.node_id) is not old)
+            a.pool.leave_detours(b.node_id, [detour])
+            await ask(old)
+            await ask(await a.pool.get(b.node_id))
+            assert [where for _, _, where in a.hellos] == [detour, b.endpoint]
+
+    run(test)
+
+
 @pytest.mark.parametrize("ring", [RING, None])
 def test_a_link_is_dialled_once_kept_and_used_both_ways(ring: KeyRing | None) -> None:
     async def test() -> None:

@@ -28,6 +28,7 @@ SEAL_BYTES: Final = 60
 UDP_BYTES: Final = 28
 LINK_BYTES: Final = 40 + 29 + 12  # TCP/IP headers, a TLS record, a frame: per message, acknowledgements not counted
 INBOX: Final = 1000
+VPN: Final = 200  # the interface of every node's second address, where there is a `Vpn`
 
 
 @cache
@@ -70,6 +71,16 @@ class Faults:
     udp_cut: set[tuple[int, int]] = field(default_factory=set)
 
 
+@dataclass(frozen=True, slots=True)
+class Vpn:
+    """Joins the sites, of which node i is at ``i % sites``. Its packets all pass one server, which adds this much each way."""
+
+    sites: int = 2
+    delay_s: float = 0.02
+    jitter_s: float = 0.005
+    loss: float = 0.01
+
+
 @dataclass(slots=True)
 class SimNode:
     """A device: its core while it runs, and what survives a restart."""
@@ -93,7 +104,10 @@ class SimNode:
 class SimNet:
     """Nodes 0..n-1 and the queue of what happens when."""
 
-    def __init__(self, settings: GossipSettings | None = None, *, seed: int = 0, health: bool = False) -> None:
+    def __init__(
+        self, settings: GossipSettings | None = None, *, seed: int = 0, health: bool = False, vpn: Vpn | None = None
+    ) -> None:
+        self.vpn = vpn
         self.settings = settings or GossipSettings()
         self.rng = Random(seed)
         self.now = 100.0
@@ -121,7 +135,7 @@ class SimNet:
         node.frozen = node.unplugged = False
         node.inbox.clear()
         node.wake_at = -1.0
-        self.by_address[endpoint(index, node.interface)] = index
+        self.by_address.update(dict.fromkeys(self.addresses(index), index))
         node.core = GossipCore(
             self.advert(node),
             self.settings,
@@ -132,7 +146,7 @@ class SimNet:
         )
         if self.health:
             self._sample(node, node.core)
-        self.act(node, node.core.join([endpoint(j, self.nodes[j].interface) for j in join], self.local(node)))
+        self.act(node, node.core.join([self.addresses(j)[-1] for j in join], self.local(node)))
         if keep_epoch and node.remembered:
             self.act(node, node.core.join(node.remembered, self.local(node), via="remembered"))
 
@@ -160,6 +174,13 @@ class SimNet:
         self.seen.clear()
         self.trace.clear()
 
+    def addresses(self, index: int) -> tuple[Endpoint, ...]:
+        lan = endpoint(index, self.nodes[index].interface)
+        return (lan, endpoint(index, VPN)) if self.vpn else (lan,)
+
+    def apart(self, one: int, other: int) -> bool:
+        return self.vpn is not None and (one - other) % self.vpn.sites != 0
+
     def advert(self, node: SimNode) -> Advert:
         i = node.index
         address = endpoint(i, node.interface)
@@ -168,7 +189,7 @@ class SimNet:
             name=f"n{i}",
             epoch=node.epoch,
             incarnation=0,
-            addresses=(address,),
+            addresses=self.addresses(i),
             http=Endpoint(address.host, 8090),
             version="0.1.0",
             entry=True,
@@ -340,13 +361,17 @@ class SimNet:
             return
         if (node.index, target) in self.faults.cut or (node.index, target) in self.faults.udp_cut:
             return
-        source = endpoint(node.index, node.interface)
+        tunnelled = self.vpn is not None and to == endpoint(target, VPN)
+        if self.rng.random() < self.vpn.loss if tunnelled else self.apart(node.index, target):
+            return
+        source = endpoint(node.index, VPN if tunnelled else node.interface)
         for _ in range(1 + (self.rng.random() < self.faults.double)):
             if self.rng.random() >= self.faults.loss:
-                self.at(self._delay(), lambda: self._arrive(target, payload, node.index, source))
+                self.at(self._delay(tunnelled), lambda: self._arrive(target, payload, node.index, source))
 
-    def _delay(self) -> float:
-        return self.faults.delay_s + self.rng.random() * self.faults.jitter_s
+    def _delay(self, tunnelled: bool) -> float:
+        way = self.vpn if tunnelled else self.faults
+        return way.delay_s + self.rng.random() * way.jitter_s
 
     def _arrive(self, target: int, payload: bytes, sender: int, source: Endpoint) -> None:
         node = self.nodes[target]
@@ -367,7 +392,7 @@ class SimNet:
     def _over_tcp(self, source: SimNode, target: int, size: int) -> float | None:
         """How long a message takes, with retransmissions; None if it does not get there within three seconds."""
         source.link_bytes += size + LINK_BYTES
-        took, timeout = self._delay(), 0.2
+        took, timeout = self._delay(self.apart(source.index, target)), 0.2
         while took < 3.0:
             node = self.nodes[target]
             blocked = (source.index, target) in self.faults.cut or (target, source.index) in self.faults.cut
