@@ -8,16 +8,19 @@
 A gap that needs several devices is split so that the longest conversation fits, and within that so that its slowest stage is as
 fast as possible. Devices that are too few for another replica join in, if that makes conversations longer. Rendezvous hashing
 breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
+
+In a room of several sites, a site whose free devices can complete a replica of its own does that before step 2, and a chain that
+must span sites keeps each site's stages together. Neither is done at the cost of a replica.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import Final
 
 from meshd.election.capacity import Participant, Sizes, capacity_for, lane_budget, sane_mb, weight_budget
@@ -140,15 +143,19 @@ def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings
 
 def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """What every free device takes, given what the others hold."""
-    room, free = _begin(spec, devices, settings)
-    for device in filter(room.is_lane, free):
-        room.take(device, spec.whole, room.why())
-    rest = [d for d in free if d.node_id not in room.decisions]
-    for level in range(settings.target_replicas):
-        rest = _fill(room, rest, level, generous=True)
-    for device in rest:
-        _strengthen(room, device)
-    return room.decisions
+
+    def cut(room: _Room, free: list[Participant]) -> None:
+        for device in filter(room.is_lane, free):
+            room.take(device, spec.whole, room.why())
+        for site in room.sites:
+            _complete(room, site, free, generous=True)
+        rest = [d for d in free if d.node_id not in room.decisions]
+        for level in range(settings.target_replicas):
+            rest = _fill(room, rest, level, generous=True)
+        for device in rest:
+            _strengthen(room, device)
+
+    return _safest(spec, devices, settings, cut).decisions
 
 
 def one_replica(
@@ -158,12 +165,17 @@ def one_replica(
 
     ``generous``: it may use more devices than it needs, for longer conversations.
     """
-    room, free = _begin(spec, devices, settings)
-    level = min(room.replicas)
-    if lane := next(filter(room.is_lane, free), None):
-        room.take(lane, spec.whole, room.why())
-    else:
-        _fill(room, free, level, generous=generous)
+    level = min(counts((d.layers for d in devices if d.layers), spec.num_layers))
+
+    def cut(room: _Room, free: list[Participant]) -> None:
+        if lane := next(filter(room.is_lane, free), None):
+            room.take(lane, spec.whole, room.why())
+        for site in room.sites:
+            if min(room.replicas) == level:
+                _complete(room, site, free, generous=generous)
+        _fill(room, [d for d in free if d.node_id not in room.decisions], level, generous=generous)
+
+    room = _safest(spec, devices, settings, cut)
     return room.decisions if min(room.replicas) > level else {}
 
 
@@ -199,8 +211,25 @@ def _begin(
     spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings
 ) -> tuple[_Room, list[Participant]]:
     """The room with what is held, and the free devices in the order in which they choose."""
-    room = _Room(Sizes(spec, settings.stride), settings, [d for d in devices if d.layers is not None])
+    room = _Room(Sizes(spec, settings.stride), settings, devices)
     return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
+
+
+def _safest(
+    spec: ModelSpec,
+    devices: Sequence[Participant],
+    settings: ElectionSettings,
+    cut: Callable[[_Room, list[Participant]], None],
+) -> _Room:
+    """The room after ``cut``: by sites, unless it would have more replicas without regard to them."""
+    room, free = _begin(spec, devices, settings)
+    cut(room, free)
+    if not room.sites:
+        return room
+    blind, free = _begin(spec, [replace(device, site="") for device in devices], settings)
+    cut(blind, free)
+    levels = range(1, settings.target_replicas + 1)
+    return min(room, blind, key=lambda each: [deficit(each.replicas, level) for level in levels])
 
 
 def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
@@ -227,11 +256,13 @@ def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -
 class _Room:
     """The room while it is being filled."""
 
-    def __init__(self, sizes: Sizes, settings: ElectionSettings, held: Iterable[Participant]) -> None:
+    def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[Participant]) -> None:
         self.sizes = sizes
         self.settings = settings
         self.decisions: dict[NodeId, Decision] = {}
-        holders = list(held)
+        self.holders = holders = [d for d in devices if d.layers is not None]
+        sites = sorted({d.site for d in devices})
+        self.sites = sites if len(sites) > 1 else []
         self.replicas = counts((d.layers for d in holders if d.layers), sizes.num_layers)
         self.passes = throughput(holders, sizes.num_layers)
         self.edges = set(boundaries(d.layers for d in holders if d.layers))
@@ -242,6 +273,7 @@ class _Room:
 
     def take(self, device: Participant, layers: LayerRange, why: str) -> None:
         self.decisions[device.node_id] = Decision(layers, why)
+        self.holders.append(replace(device, layers=layers))
         self.edges |= {layers.start, layers.end}
         passes = share(device, layers)
         for layer in range(layers.start, layers.end):
@@ -287,6 +319,18 @@ def _fill(room: _Room, free: list[Participant], level: int, *, generous: bool) -
     return [d for d in free if d.node_id not in room.decisions]
 
 
+def _complete(room: _Room, site: str, free: Iterable[Participant], *, generous: bool) -> None:
+    """Give a site the layers that it lacks, if its own free devices can hold them all."""
+    local = {d.node_id: d for d in free if d.site == site and d.node_id not in room.decisions}
+    alone = _Room(room.sizes, room.settings, [d for d in room.holders if d.site == site])
+    _fill(alone, list(local.values()), 0, generous=generous)
+    if min(alone.replicas) > 0:
+        why = room.why()
+        for node_id, decision in alone.decisions.items():
+            if decision.layers is not None:
+                room.take(local[node_id], decision.layers, why)
+
+
 def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Participant]:
     """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
     for size in range(1, min(len(free), len(run)) + 1):
@@ -296,8 +340,11 @@ def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Par
 
 
 def _lined_up(devices: Sequence[Participant]) -> list[Participant]:
-    """The two largest take the ends, where embedding and head are."""
-    return [devices[0], *devices[2:], *devices[1:2]]
+    """Each site's devices follow each other. Large devices take the ends, where embedding and head are."""
+    *others, last = ([d for d in devices if d.site == site] for site in dict.fromkeys(d.site for d in devices))
+    if not others:
+        return [devices[0], *devices[2:], *devices[1:2]]
+    return [*chain(*others), *reversed(last)]
 
 
 def _reinforced(

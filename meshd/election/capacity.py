@@ -61,12 +61,12 @@ class Participant:
     capacity_mb: float
     layer_ms: float
     layers: LayerRange | None = None
+    site: str = ""
 
     @classmethod
     def of(cls, advert: Advert) -> Participant:
-        return cls(
-            advert.node_id, advert.capability.capacity_mb, sane_ms(advert.capability.layer_ms_1), advert.offer.layers
-        )
+        can = advert.capability
+        return cls(advert.node_id, can.capacity_mb, sane_ms(can.layer_ms_1), advert.offer.layers, advert.site)
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:

@@ -64,6 +64,7 @@ class RoomView:
     suspects: frozenset[NodeId] = frozenset()
     leaving: frozenset[NodeId] = frozenset()
     surroundings: Surroundings = ALONE
+    allowance_s: float = 0.0  # for the furthest member: its objection to a claim takes that much longer
 
 
 class ViewHistory:
@@ -77,6 +78,7 @@ class ViewHistory:
         self._load_since: dict[NodeId, tuple[Loading, float]] = {}
         self.mine: Advert | None = None
         self.suspects: frozenset[NodeId] = frozenset()
+        self.allowance_s = 0.0
 
     def see(self, view: RoomView, now: float) -> bool:
         """Store a view. True if a node joined or left, or a peer changed range."""
@@ -86,7 +88,7 @@ class ViewHistory:
         self._adverts = {
             a.node_id: a for a in view.adverts if a.node_id != self._me and a.may_hold(self._digest) and not a.draining
         }
-        self._admitted, self.suspects = view.admitted, view.suspects
+        self._admitted, self.suspects, self.allowance_s = view.admitted, view.suspects, view.allowance_s
         free = [key for key, a in self._adverts.items() if is_exclusive(a) and a.offer.assigned is None]
         self._free_since = {key: self._free_since.get(key, now) for key in free}
         loads = {key: a.offer.loading for key, a in self._adverts.items() if a.offer.loading is not None}
@@ -525,7 +527,7 @@ class Elector:
         """How long a step stands before it is taken, so that the others can object."""
         if self._pinned is not None or self._takes_whole_anyway():
             return 0.0
-        return self._settings.haste_s if self._request_waits() else self._settings.claim_s
+        return (self._settings.haste_s if self._request_waits() else self._settings.claim_s) + self._watch.allowance_s
 
     def _request_waits(self) -> bool:
         return self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
@@ -606,7 +608,7 @@ class Elector:
     # --- doing --------------------------------------------------------------------------------------------------------
 
     def _claim(self, layers: LayerRange, why: str, move: Move | None, now: float) -> list[Effect]:
-        wait_s = self._settings.claim_s if move else self._stand_s()
+        wait_s = self._settings.claim_s + self._watch.allowance_s if move else self._stand_s()
         self._task = _Task(layers, why, began=now, due=now + wait_s, move=move)
         return self._announce(self._task, now)
 

@@ -5,7 +5,8 @@ A move must do one of these:
 2. Reduce the replica deficit, by moving elsewhere.
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
-No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation.
+No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation. No
+move for speed takes layers from a site that has them all.
 
 ``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
 until it has the new one, so a future gap is no reason to stop serving.
@@ -199,7 +200,13 @@ class _View:
         shrinks = self.old.covers(new) and {new.start, new.end} <= self.edges and after.thinnest >= self.now.thinnest
         faster = self._speedup(new) >= 1.0 + self.settings.margin
         pays = faster and (after.deficit <= self.now.deficit or (shrinks and not self._regretted(new)))
-        return "slow" if pays else ""
+        return "slow" if pays and not self._breaks_site(new) else ""
+
+    def _breaks_site(self, new: LayerRange) -> bool:
+        """True if this node's site holds every layer now, and would have to cross to another after the move."""
+        local = [d.layers for d in self.others if d.layers and d.site == self.mine.site]
+        before, after = (0 in counts([*local, mine], self.sizes.num_layers) for mine in (self.old, new))
+        return after and not before
 
     def _thickens(self, new: LayerRange, after: _Worth) -> bool:
         """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""

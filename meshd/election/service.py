@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from meshd.directory import Directory, Member, Roster
+from meshd.directory import Directory, Member, Roster, allowance_s
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
 from meshd.election.capacity import uncut_note
 from meshd.election.claims import Claim
@@ -183,6 +183,7 @@ class ElectionService:
             suspects=frozenset(member.node_id for member in present if member.state is NodeStatus.SUSPECT),
             leaving=leaving(self._roster.directory),
             surroundings=self._surroundings(),
+            allowance_s=allowance_s(max((member.far_ms for member in present), default=0.0)),
         )
         effects = self.elector.room(view, now)
         for member in present:
