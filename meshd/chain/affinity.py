@@ -13,12 +13,14 @@ BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
 
 def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -> float:
     """How long ``route`` takes to read ``rows`` and to answer, by its nodes' adverts, their load and the links to them."""
-    steps, total_ms = min(max_tokens, USUAL_ANSWER_TOKENS), 0.0
+    steps = min(max_tokens, USUAL_ANSWER_TOKENS)
+    total_ms = steps * directory.crossing_ms(hop.node_id for hop in route)
     for hop in route:
         if (member := directory.get(hop.node_id)) is not None:
             claim, others = member.advert.capability, member.health.queue_depth
             layer_ms = claim.layer_ms_64 * rows / 64 + claim.layer_ms_1 * steps
-            total_ms += layer_ms * len(hop.layers) * (1 + BATCH_COST * others) + steps * (member.rtt_ms or 0.0) / 2
+            lan_ms = 0.0 if member.far_ms else (member.rtt_ms or 0.0) / 2
+            total_ms += layer_ms * len(hop.layers) * (1 + BATCH_COST * others) + steps * lan_ms
     return total_ms / 1000.0
 
 

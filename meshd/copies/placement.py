@@ -42,9 +42,10 @@ def standbys(
     1. has the same arithmetic;
     2. is a ``current`` standby, because a change copies everything again;
     3. is neither suspect nor jammed;
-    4. is not on the session's ``route``, whose nodes are busy with it;
-    5. reaches furthest;
-    6. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
+    4. is at this site;
+    5. is not on the session's ``route``, whose nodes are busy with it;
+    6. reaches furthest;
+    7. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
     """
     arith = directory.me.advert.offer.arith if directory.me else ""
     held = [
@@ -56,13 +57,14 @@ def standbys(
         and member.node_id not in avoid
     ]
 
-    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, int, bytes]:
+    def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, bool, int, bytes]:
         member, end = pair[0], min(pair[1].end, layers.end)
         lot = hashlib.sha256(f"{session}{member.node_id}".encode()).digest()
         return (
             member.advert.offer.arith == arith,
             member.node_id in current,
             not member.last_resort,
+            not member.far_ms,
             member.node_id not in route,
             end,
             lot,
@@ -79,10 +81,10 @@ def standbys(
 
 
 def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
-    """The peers that may have state of ``layers``. A draining node still serves what it has."""
+    """The peers that may have state of ``layers``, the near ones first. A draining node still serves what it has."""
     return [
         member
-        for member in directory.peers
+        for member in sorted(directory.peers, key=lambda member: member.far_ms)
         if member.admitted and member.state in (NodeStatus.ALIVE, NodeStatus.DRAINING)
         if (offer := member.advert.offer).layout and offer.digest == digest
         if offer.layers and offer.layers.overlaps(layers)

@@ -7,6 +7,8 @@ A candidate is *clean* when no hop is suspect, jammed or penalised.
 1. If there are clean candidates, one of them is drawn. In a quiet room, a split (`splits.py`) is among them.
 2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
 3. A request is refused only when some layer has no live, admitted holder.
+
+In a room of several sites, a route that crosses between them is a candidate only while it promises to be faster (`crossings.py`).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Any, Final
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
 from meshd.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missing, routes, tokens_per_s
+from meshd.routing.crossings import routes_by_site, worth_crossing
 from meshd.routing.hearsay import Hearsay, RouteSample, report_of
 from meshd.routing.planner import PlannedRoute
 from meshd.routing.policy import Candidate, Draw, RoundRobin, draw_of
@@ -263,15 +266,15 @@ class BanditPlanner:
         arith: str,
         now: float,
     ) -> Route | None:
-        """Hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other, few
-        hops before many, fast before slow."""
+        """Hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
+        near before far, few hops before many, fast before slow."""
         self._last_now = now
         lost = self._penalties.touched(now)
         holders = [h for h in self._holders(directory, digest, layers.end, now) if h.node_id not in avoid]
 
         def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
             foreign = bool(arith) and holder.arith != arith
-            return _after_losses(holder, lost), float(foreign), 1.0, self._slowness(holder, hop)
+            return _after_losses(holder, lost), float(foreign), holder.far_ms, 1.0, self._slowness(holder, hop)
 
         return cover(holders, layers, self._rng, cost)
 
@@ -357,6 +360,7 @@ class BanditPlanner:
                 arith=m.advert.offer.arith,
                 layer_ms=layer_ms(m, self._outstanding.get(m.node_id, 0), own=m.node_id == directory.self_id),
                 doubt=_doubt(m, m.node_id in penalised),
+                far_ms=m.far_ms,
             )
             for m in members
             if m.advert.offer.layers is not None and m.advert.offer.layers.start < num_layers
@@ -368,14 +372,20 @@ class BanditPlanner:
         """Candidates without a doubtful hop, best prior first."""
         clean = [h for h in holders if not h.doubtful]
         room = self._room(digest)
-        facts = (num_layers, frozenset((h.node_id, h.layers, h.generation) for h in clean))
+        facts = (
+            num_layers,
+            frozenset((h.node_id, h.layers, h.generation, directory.site_of(h.node_id)) for h in clean),
+        )
         if room.searched != facts:
-            room.searched, room.found = facts, routes(clean, num_layers, self._rng)
+            room.searched, room.found = facts, routes_by_site(directory, clean, num_layers, self._rng)
             room.begun.clear()
         unpunished = [route for route in room.found if not self._crosses_penalty(directory.self_id, route, now)]
-        return self._scored(digest, unpunished, clean, now)
+        useful = worth_crossing(directory, unpunished, clean, self._outstanding)
+        return self._scored(directory, digest, useful, clean, now)
 
-    def _scored(self, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float) -> list[Candidate]:
+    def _scored(
+        self, directory: Directory, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float
+    ) -> list[Candidate]:
         by_id = {h.node_id: h for h in holders}
         room = self._room(digest)
         epoch = room.topology.epoch
@@ -386,7 +396,8 @@ class BanditPlanner:
             slowest = min(tokens_per_s(by_id[hop.node_id].layer_ms, len(hop.layers)) for hop in route)
             doubts = sum(by_id[hop.node_id].doubtful for hop in route)
             running = [self._outstanding.get(hop.node_id, 0) for hop in route]
-            prior_tps = slowest * arm.success * _DOUBT**doubts
+            crossing_s = directory.crossing_ms(hop.node_id for hop in route) / 1000
+            prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _DOUBT**doubts
             scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), room.begun[route]))
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:CANDIDATES]
@@ -403,6 +414,8 @@ class BanditPlanner:
     ) -> tuple[Route, str] | None:
         """The fastest route and its mode, if idle replicas could share the request; else None."""
         room, team = self._room(digest), self._idle_team(directory, digest, holders)
+        site = directory.site_of(lanes[0].hops[0].node_id)  # stages in two sites would lose more than they gain
+        team = [member for member in team if directory.site_of(member.node_id) == site]
         split = best_split(team, work, room.paces.known(now), room.split.hops if room.split else ())
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
@@ -413,7 +426,7 @@ class BanditPlanner:
             return None
         candidates = [
             replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=room.topology.epoch, now=now))
-            for each in ([self._split_candidate(digest, split, holders, now), *lanes] if split else lanes)
+            for each in ([self._split_candidate(directory, digest, split, holders, now), *lanes] if split else lanes)
         ]
         if split and candidates[0].arm.mass < _SPLIT_TRIALS:
             return split.hops, "scout"
@@ -428,9 +441,11 @@ class BanditPlanner:
         clean = {holder.node_id for holder in holders if not holder.doubtful}
         return [member for member in directory.holders(digest) if member.node_id in clean and can_split(member)]
 
-    def _split_candidate(self, digest: str, split: Split, holders: Sequence[Holder], now: float) -> Candidate:
+    def _split_candidate(
+        self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float
+    ) -> Candidate:
         """Its prior is its first node's alone, times its gain."""
-        (candidate,) = self._scored(digest, [split.hops], holders, now)
+        (candidate,) = self._scored(directory, digest, [split.hops], holders, now)
         first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
         alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
         return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
@@ -446,7 +461,7 @@ class BanditPlanner:
         lost = self._penalties.touched(now)
 
         def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
-            return _after_losses(holder, lost), 1.0, self._slowness(holder, hop)
+            return _after_losses(holder, lost), holder.far_ms, 1.0, self._slowness(holder, hop)
 
         found = cover(holders, LayerRange(0, num_layers), rng, cost)
         assert found is not None, "holders without a gap always make a route"  # noqa: S101 - checked by `missing`
@@ -476,16 +491,16 @@ class BanditPlanner:
         shares = self._draw(shown).shares() if shown else [1.0]
         split, present = self._room(digest).split, {holder.node_id for holder in holders}
         if shown and split and present.issuperset(hop.node_id for hop in split.hops):
-            shown.append(self._split_candidate(digest, split, holders, now))
+            shown.append(self._split_candidate(directory, digest, split, holders, now))
         if len(shown) < CANDIDATES:
             taken = {candidate.hops for candidate in shown}
             # Its own randomness: reading the table must not change which route a seeded planner draws next.
             others = routes(holders, num_layers, Random(0))  # noqa: S311 - orders equals
             if not shown:
                 fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - orders equals
-                shown = self._scored(digest, [fallback], holders, now)
+                shown = self._scored(directory, digest, [fallback], holders, now)
                 taken = {fallback}
-            shown += self._scored(digest, [route for route in others if route not in taken], holders, now)
+            shown += self._scored(directory, digest, [route for route in others if route not in taken], holders, now)
         shown = shown[:CANDIDATES]
         return shown, shares + [0.0] * (len(shown) - len(shares))
 

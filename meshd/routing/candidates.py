@@ -38,6 +38,7 @@ class Holder:
     arith: str = ""
     layer_ms: float = 1.0
     doubt: float = 0.0
+    far_ms: float = 0.0  # see `Member`
 
     @property
     def doubtful(self) -> bool:
