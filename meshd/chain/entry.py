@@ -643,7 +643,7 @@ class Entry:
                     self._streams.send(effect.to, effect.message, effect.via)
                 case Emit():
                     answer.token_times += [trio.current_time()] * len(effect.choices)
-                    answer.put(Tokens(effect.choices, driven.core.scores))
+                    answer.put(Tokens(effect.choices, driven.core.scores, driven.core.cached))
                 case Watch():
                     if effect.node != self._parts.self_id:
                         driven.watched.add(effect.node)
