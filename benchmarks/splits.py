@@ -55,6 +55,8 @@ def _tokens(recorder: Recorder, room: LocalRoom) -> None:
             raise RuntimeError(f"{question!r}: the split changed the answer")
         ratios[kind].append(shared["timings"]["tokens_per_s"] / alone["timings"]["tokens_per_s"])
         stages[len(shared["route"])] += 1
+        layers = [hop["layers"] for hop in shared["route"]]
+        recorder.row(question=question[:24], ratio=ratios[kind][-1], layers=layers, **shared["drafts"])
     medians = {kind: statistics.median(found) for kind, found in ratios.items()}
     recorder.row(what="tokens/s against one node", **medians, answers_by_stages=dict(stages))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
@@ -25,6 +25,7 @@ LEAST_SAVING_S: Final = 0.25
 _LONG_ANSWER_TOKENS: Final = 1024
 _LEAST_GAIN_OF_A_CHANGE: Final = 1.03  # caches hold the state of particular cuts
 _NEWEST: Final = 0.5
+_ALIKE: Final = 1.2  # the figures of equal devices differ by as much
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,11 @@ class _Replica:
         each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
 
+    def beside(self, fastest: _Replica) -> _Replica:
+        """With those figures of ``fastest`` that are alike, so that noise does not move a cut."""
+        pairs = zip(astuple(self.pace), astuple(fastest.pace), strict=True)
+        return _Replica(self.member, Pace(*(b if 1 / _ALIKE < a / b < _ALIKE else a for a, b in pairs)))
+
     def hop(self, layers: LayerRange) -> Hop:
         return Hop(self.member.node_id, layers, self.member.advert.offer.generation)
 
@@ -128,7 +134,9 @@ def best_split(
     """
     team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
     team.sort(key=lambda each: (sum(_alone(each, work)), each.member.node_id))
-    team = [each for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith]
+    team = [
+        each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
+    ]
     if len(team) < 2:
         return None
     by_node, alone = {each.member.node_id: each for each in team}, _alone(team[0], work)

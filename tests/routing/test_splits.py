@@ -133,8 +133,10 @@ def test_the_stage_that_also_guesses_gets_fewer_layers():
 
 
 def test_a_cut_outlives_small_changes_of_speed():
-    last = best_split(replicas(4, 4), GUESSED).hops
-    assert best_split(replicas(4.3, 4), GUESSED, last=last).hops == last
+    assert widths(best_split(replicas(4.7, 4), LONG)) == [15, 15]
+    last = best_split(replicas(4, 5.3), GUESSED).hops
+    assert best_split(replicas(4, 5.7), GUESSED).hops != last
+    assert best_split(replicas(4, 5.7), GUESSED, last=last).hops == last
     assert best_split(replicas(6, 4), GUESSED, last=last).hops != last
 
 
