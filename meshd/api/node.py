@@ -44,6 +44,8 @@ class NodeFacts:
     quantisation: str | None = None
     stride: int = 1  # ranges of the served model begin at multiples of this
     deterministic: bool = True
+    draft: str = "auto"  # these two are its settings
+    offline: bool = False
     warnings: tuple[str, ...] = ()
     counters: Mapping[str, int] = field(default_factory=dict)
     health: Health = field(default_factory=Health)

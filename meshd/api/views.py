@@ -455,6 +455,8 @@ def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
         "mesh": facts.mesh,
         "mesh_ids": list(facts.mesh_ids),
         "deterministic": facts.deterministic,
+        "draft": facts.draft,
+        "offline": facts.offline,
         "partner": facts.partner and directory.label(facts.partner),
         "warnings": list(facts.warnings),
         "counters": {

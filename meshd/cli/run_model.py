@@ -271,7 +271,7 @@ class Launch:
                 raise
             raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
         if not self._foreign:
-            sibling.fetch_where_it_pays(name, self._peers(), settings, self._store)
+            sibling.fetch_where_it_pays(name, self._peers(), room.get("/status"), self._store)
         return room, name
 
     def _start(self) -> Client:

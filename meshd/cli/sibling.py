@@ -7,16 +7,18 @@ import typer
 from meshd.cli import models
 from meshd.cli.choices import size_text
 from meshd.cli.loading import Document, models_of, present
-from meshd.config import Config
 from meshd.errors import MeshdError
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import sibling_of
 from meshd.models.store import ModelStore
 
 
-def fetch_where_it_pays(name: str, peers: Document, settings: Config, store: ModelStore) -> None:
-    """``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning."""
-    if settings.draft != "auto" or settings.offline or not ENGINES["llama"].installed:
+def fetch_where_it_pays(name: str, peers: Document, status: Document, store: ModelStore) -> None:
+    """``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
+
+    The running node's ``status`` decides, since its flags are in no file. An earlier version names no draft, and uses none.
+    """
+    if status.get("draft") != "auto" or status.get("offline") or not ENGINES["llama"].installed:
         return
     if (sibling := sibling_of(name)) is None or not _has_idle_time(name, peers):
         return

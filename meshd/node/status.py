@@ -169,6 +169,8 @@ class ThisNode:
             stride=local.stride if local else 1,
             quantisation=local.quantisation if local else None,
             deterministic=engine.info.deterministic if engine else self._config.deterministic,
+            draft=self._config.draft,
+            offline=self._config.offline,
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from meshd import config
 from meshd.cli import models, sibling
 from meshd.errors import LocalError
 from tests.doctor.documents import peer
@@ -17,7 +15,7 @@ SMALL = SimpleNamespace(name="HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M", quant
 
 
 @pytest.fixture
-def run_with(monkeypatch, tmp_path):
+def run_with(monkeypatch):
     """Returns the names that were fetched."""
     monkeypatch.setattr(sibling, "ENGINES", {"llama": SimpleNamespace(installed=True)})
 
@@ -30,7 +28,7 @@ def run_with(monkeypatch, tmp_path):
         fetched = []
         monkeypatch.setattr(models, "fetch", fetch)
         me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
-        own = replace(config.as_given(["--state-dir", str(tmp_path)]), **{"offline": False, **settings})
+        own = {"draft": "auto", "offline": False, **settings}
         sibling.fetch_where_it_pays(name, {"self": me, "peers": others}, own, SimpleNamespace(models=lambda: stored))
         return fetched
 
