@@ -264,7 +264,7 @@ class DiskCache:
         engine, layers = unsaved.engine, unsaved.layers
         with await self._new_file() as writer:
 
-            async def add(piece: bytes) -> None:
+            async def add(piece: bytes, _at: int) -> None:
                 await trio.to_thread.run_sync(writer.add, piece, limiter=self._disk)
 
             at = await export_snapshot(engine, _session_of(engine), layers, layers, add, position=position)

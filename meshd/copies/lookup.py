@@ -293,7 +293,13 @@ class StateLookup:
             at, size = made.end, min(2 * size, most_bytes)
         if engine.info.snapshot_bytes and ask.start < end:
             await export_snapshot(
-                engine, ask.session, ask.layers, ask.part, send, position=end, most_bytes=lambda: size
+                engine,
+                ask.session,
+                ask.layers,
+                ask.part,
+                lambda piece, _at: send(piece),
+                position=end,
+                most_bytes=lambda: size,
             )
 
 

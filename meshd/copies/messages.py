@@ -30,12 +30,14 @@ class CopyOffer(Packed, frozen=True):
 
 
 class Fragment(Packed, frozen=True):
-    """The next bytes of a piece. The last fragment of a piece has ``tokens``: what is new in the transcript."""
+    """The next bytes of a piece. The last fragment of a piece has ``tokens``: what is new in the transcript. If the
+    piece is one of a snapshot, it also says of which position."""
 
     KIND = "copy.fragment"
 
     data: Annotated[bytes, Meta(max_length=MAX_FRAGMENT_BYTES)]
     tokens: Transcript | None = None
+    snapshot_at: Position = 0
 
 
 class Ack(Packed, frozen=True):

@@ -71,7 +71,7 @@ class _Feed:
 
 @dataclass(slots=True)
 class _Replicated:
-    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy. ``reading``: it is within its prompt."""
+    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy. ``unread_rows`` are left of its prompt."""
 
     hop: HopSession
     feeds: dict[Hop, _Feed] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class _Replicated:
     owed_ms: float = 0.0
     owed_rows: float = 0.0
     slack: float = 1.0
-    reading: bool = False
+    unread_rows: int = 0
     hurried: bool = False
     spacing: SnapshotSpacing = field(default_factory=SnapshotSpacing)
     due: trio.Event = field(default_factory=trio.Event)
@@ -140,8 +140,8 @@ class CopySender:
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
-        one.reading = run.start + run.n < run.prompt_len
-        if not (run.start or one.reading):  # a prompt of one chunk: its first token goes first
+        one.unread_rows = max(0, run.prompt_len - run.start - run.n)
+        if not (run.start or one.unread_rows):  # a prompt of one chunk: its first token goes first
             return
         if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
             one.due.set()
@@ -206,7 +206,7 @@ class CopySender:
                         one.due.set()
         if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
             behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
-            if behind > 0 and (one.hurried or one.spacing.due(behind, reading=one.reading)):
+            if behind > 0 and (one.hurried or one.spacing.due(behind, unread_rows=one.unread_rows)):
                 await self._send_snapshot(engine, one)
 
     async def _send_rest(self, one: _Replicated) -> None:
@@ -245,10 +245,11 @@ class CopySender:
 
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
         """Bring all standbys to the recurrent state of one position."""
-        position, reading, one.hurried, one.spacing = MAX_POSITION, one.reading, False, SnapshotSpacing()
+        position, reading, one.hurried = MAX_POSITION, bool(one.unread_rows), False
+        one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
 
-        async def put(standby: Hop, feed: _Feed, piece: bytes) -> None:
-            await self._send_piece(one, standby, feed, piece, feed.have)
+        async def put(standby: Hop, feed: _Feed, piece: bytes, at: int) -> None:
+            await self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at)
             one.spacing.size_bytes += len(piece)
 
         for standby, feed in list(one.feeds.items())[::-1]:
@@ -300,7 +301,7 @@ class CopySender:
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
             # While it reads, the engine exports only one piece for each chunk. And a snapshot waits for all positions.
-            if not (one.reading or engine.info.snapshot_bytes):
+            if not (one.unread_rows or engine.info.snapshot_bytes):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             await self._send_piece(one, standby, feed, made.piece, made.end)
@@ -309,13 +310,16 @@ class CopySender:
     def _piece_bytes(self, path: _Path, most: int) -> int:
         return int(min(most, max(PIECE_BYTES[0], min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S)))
 
-    async def _send_piece(self, one: _Replicated, standby: Hop, feed: _Feed, piece: bytes, end: int) -> None:
+    async def _send_piece(
+        self, one: _Replicated, standby: Hop, feed: _Feed, piece: bytes, end: int, *, snapshot_at: int = 0
+    ) -> None:
         """Send a piece on an open stream, and wait until the standby has stored it and has ``end`` positions."""
         path, stream = self._paths[standby.node_id], feed.stream
         if stream is None:
             raise PeerError("the standby has no stream")
         rest = await self._send_paced(path, stream, memoryview(piece))
-        last, feed.told = Fragment(rest, self._transcript(one.hop, standby).since(feed.told)), one.hop.transcript.end
+        last = Fragment(rest, self._transcript(one.hop, standby).since(feed.told), snapshot_at)
+        feed.told = one.hop.transcript.end
         await self._send(path, stream, last)
         if await _ack(stream) != end:
             raise BadFrame("the standby acknowledged another position")

@@ -190,7 +190,11 @@ class CopyService:
         async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
             if old.info.snapshot_bytes:
                 final = await export_snapshot(
-                    old, hop.session, hop.layers, part, lambda data: new.store(StorePiece(hop.session, part, 0, data))
+                    old,
+                    hop.session,
+                    hop.layers,
+                    part,
+                    lambda data, at: new.store(StorePiece(hop.session, part, at, data)),
                 )
             while (have := holding.parts[part]) < final:
                 made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))

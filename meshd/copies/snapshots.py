@@ -17,23 +17,26 @@ from meshd.vocabulary import MB, LayerRange, SessionId
 
 SNAPSHOT_PIECE_BYTES: Final = 8 * MB  # or one layer's state, if that is larger
 REPLAY_ROWS: Final = 104  # the aim is 128: the sender looks only every 16 steps, and transfers vary
+_LAST_CHUNK_ROWS: Final = 128
 _READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the compute at stake decides too
 
 
 @dataclass(slots=True)
 class SnapshotSpacing:
-    """What one hop's last snapshot took. ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since."""
+    """What one hop's last snapshot took. ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since.
+    ``fresh``: it was a standby's first, which also waited for that standby's memory and for the link's slow start."""
 
     size_bytes: int = 0
     passed_rows: int = 0
     owed_ms: float = 0.0
+    fresh: bool = False
 
-    def due(self, behind_rows: int, *, reading: bool) -> bool:
+    def due(self, behind_rows: int, *, unread_rows: int = 0) -> bool:
         """Whether to send the next one, so that it arrives before the last is `REPLAY_ROWS` old. A link that is too slow for that
-        rests for as long as it has carried one."""
-        if reading and self.owed_ms < _READING_MS_PER_MB * self.size_bytes / MB:
-            return False
-        return behind_rows >= max(REPLAY_ROWS - self.passed_rows, 2 * self.passed_rows)
+        rests for as long as it has carried one. Near the end of a long prompt one sets out, to be there for the answer."""
+        if unread_rows and self.owed_ms < _READING_MS_PER_MB * self.size_bytes / MB:
+            return unread_rows <= _LAST_CHUNK_ROWS < behind_rows
+        return behind_rows >= max(REPLAY_ROWS - self.passed_rows, 0 if self.fresh else 2 * self.passed_rows)
 
 
 async def export_snapshot(
@@ -41,12 +44,12 @@ async def export_snapshot(
     session: SessionId,
     layers: LayerRange,
     part: LayerRange,
-    put: Callable[[bytes], Awaitable[object]],
+    put: Callable[[bytes, int], Awaitable[object]],
     *,
     position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
 ) -> int:
-    """Hand each piece of the latest snapshot up to ``position`` to ``put``. Returns its position. Raises NeedRows."""
+    """Hand each piece of the latest snapshot up to ``position`` to ``put``, with its position. Returns that. Raises NeedRows."""
     layer = part.start
     while layer < part.end:
         made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes()))
@@ -54,7 +57,7 @@ async def export_snapshot(
             raise NeedRows(made.end)
         position, layer = made.end, made.next_layer
         if made.piece:
-            await put(made.piece)
+            await put(made.piece, position)
     return position
 
 

@@ -63,7 +63,9 @@ class Standby:
         if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
             raise Busy("too many pieces of copies are under way")
         if fragment.tokens is not None:
-            if buffer or not fragment.tokens.chat:  # the end of a chat's turn may bring only tokens
+            if fragment.snapshot_at:
+                await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, bytes(buffer)))
+            elif buffer or not fragment.tokens.chat:  # the end of a chat's turn may bring only tokens
                 have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
             buffer.clear()
             holding.parts[offer.layers] = have

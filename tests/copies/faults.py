@@ -62,9 +62,7 @@ def spoil(engine, rng, faults=FAULTS, share=1.0):
                 piece = piece[:at]
             case "stale":
                 piece = sent[0]
-            case "shifted" if fields[3][
-                1
-            ]:  # a lie about a snapshot's position is one about its values: no check finds it
+            case "shifted":
                 fields[3][0] += 1
                 piece = sealed(fields)
             case "short":

@@ -201,6 +201,8 @@ def test_a_snapshot_counts_when_it_is_whole_and_its_session_goes_on_meanwhile(ll
         assert standby.restore(layers, END, "torn") == PROMPT
     truth = source.step(layers, COPIED, IDS[COPIED:END])
     for piece in pieces:
+        with pytest.raises(BadTensor, match="position"):
+            standby.ask(StorePiece("s", layers, COPIED - 1, piece))
         standby.ask(StorePiece("s", layers, COPIED, piece))
     assert not source.sessions.get("s", layers).snapshots
     assert standby.restore(layers, END) == COPIED

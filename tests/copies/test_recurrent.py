@@ -71,9 +71,22 @@ async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
         assert max(rows) <= 16
 
 
+def test_a_snapshot_sets_out_before_a_long_prompt_ends():
+    spacing = SnapshotSpacing(63 * MB, owed_ms=2000.0)
+    assert [spacing.due(behind, unread_rows=unread) for behind, unread in ((512, 300), (512, 100), (128, 100))] == [
+        False,
+        True,
+        False,
+    ]
+
+
+def test_a_slow_first_snapshot_is_followed_at_once():
+    assert SnapshotSpacing(63 * MB, passed_rows=85, fresh=True).due(85)
+
+
 @pytest.mark.parametrize("travel_rows", [0, 10, 30, 100, 400])
 def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_its_time(travel_rows):
     spacing = SnapshotSpacing(63 * MB, passed_rows=travel_rows)
-    period = next(rows for rows in range(1000) if spacing.due(rows, reading=False))
+    period = next(rows for rows in range(1000) if spacing.due(rows))
     assert travel_rows <= period / 2
     assert period + travel_rows == max(REPLAY_ROWS, 3 * travel_rows)

@@ -304,7 +304,7 @@ class CopyStore:
         return end
 
     def store_untrusted(self, ask: StorePiece) -> int:
-        """Check a piece and add it; return its end. Snapshots add no positions, so theirs is ``ask.start``."""
+        """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
         rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
         fits, copy, end = self._make_room(len(ask.piece)), self._copies.get(ask.session), rows.start + rows.n
         if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
@@ -369,8 +369,7 @@ class CopyStore:
         except BadFrame as error:
             raise BadTensor(f"not a piece of a copy: {error.message}") from None
         rows, sizes = piece.rows, self._form.sizes(ask.layers)
-        start = rows.start if rows.n else ask.start
-        if (piece.model, piece.session, piece.layers, start) != (self._model, ask.session, ask.layers, ask.start):
+        if (piece.model, piece.session, piece.layers, rows.start) != (self._model, ask.session, ask.layers, ask.start):
             raise BadTensor("a piece of another model, layout, session, range or position")
         whole, spans = [rows.n * width for width, _ in sizes], self._form.windows(ask.layers)
         dropped = [0 if layer in spans else size for layer, size in enumerate(whole, ask.layers.start)]
