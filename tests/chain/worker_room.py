@@ -6,6 +6,7 @@ import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -14,7 +15,10 @@ from meshd import system
 from meshd.chain.drafts import Drafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
+from meshd.copies.service import CopyService
+from meshd.copies.settings import CopySettings
 from meshd.directory import Directory, Member
+from meshd.errors import MeshdError
 from meshd.inference.engine import Choice
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
@@ -34,13 +38,15 @@ class Answered:
 
 
 class WorkerRoom:
-    """One node a range; the first is the entry."""
+    """One node a range; the first is the entry. With ``disks``, one for each node, they make copies too."""
 
-    def __init__(self, spec: ModelSpec, engines: Sequence[WorkerEngine], nursery: trio.Nursery) -> None:
+    def __init__(self, spec: ModelSpec, engines: Sequence[WorkerEngine], nursery: trio.Nursery, disks=()) -> None:
+        self._disks = dict(enumerate(disks))
+        self._served = [ServedModel(LocalModel(spec), engine=engine, copies=bool(disks)) for engine in engines]
+        self.copies: list[CopyService] = []
         self.net = FakeNet()
         self.drafts = None
         self.engines = engines
-        self._spec = spec
         self._nursery = nursery
         self._planner = FakePlanner()
         self._scopes: dict[NodeId, trio.CancelScope] = {}
@@ -59,41 +65,53 @@ class WorkerRoom:
                         num_layers=spec.num_layers,
                         layers=engine.info.layers,
                         generation=1,
+                        layout=served.layout,
                         capability_version=CAPABILITY_VERSION,
                     ),
                 ),
             )
-            for node, engine in zip(self.nodes, engines, strict=True)
+            for node, engine, served in zip(self.nodes, engines, self._served, strict=True)
         ]
         members = [Member(advert, state=NodeStatus.ALIVE, admitted=True) for advert in adverts]
         self._directory = Directory(self.nodes[0]).replace(members)
         self._services: list[ChainService] = []
 
     async def start(self) -> None:
-        for node, engine in zip(self.nodes, self.engines, strict=True):
-            links = self.net.join(node)
+        for number, (node, served) in enumerate(zip(self.nodes, self._served, strict=True)):
+            links, roster = self.net.join(node), FakeRoster(node, partial(Directory, node, self._directory.members))
             service = ChainService(
-                FakeRoster(node, lambda: self._directory),
+                roster,
                 FakeLog([]),
                 links,
-                served=ServedModel(LocalModel(self._spec), engine=engine),
+                served=served,
                 planner=self._planner,
                 rng=random.Random(node),
                 drafts=[self._new_drafts],
             )
             self._services.append(service)
-            await self._nursery.start(self._live, node, service, links)
+            how = {"served": served, "chain": service, "settings": CopySettings(), "disk": self._disks.get(number)}
+            self.copies.append(CopyService(roster, FakeLog([]), links, **how))
+            await self._nursery.start(self._live, node, service, self.copies[-1], links)
 
     def _new_drafts(self, request: GenerationRequest, _wake) -> Drafts | None:
         return self.drafts(request) if self.drafts else None
 
-    async def _live(self, node: NodeId, service: ChainService, links: FakeLinks, *, task_status) -> None:
+    async def _live(self, node: NodeId, service: ChainService, copies, links: FakeLinks, *, task_status) -> None:
+        async def serve_copy(source, first, stream):
+            try:
+                await copies.serve(source, first, stream)
+            except MeshdError as error:
+                stream.fail(error)
+
         async with trio.open_nursery() as nursery:
             self._scopes[node] = nursery.cancel_scope
             await nursery.start(service.run)
+            nursery.start_soon(copies.run)
             task_status.started()
             async for source, first, stream in links.inbound():
-                nursery.start_soon(service.handle, source, first, stream)
+                nursery.start_soon(
+                    serve_copy if first.kind.startswith("copy.") else service.handle, source, first, stream
+                )
 
     def kill(self, node: NodeId) -> None:
         """End a node and its worker. The directory still lists it, as it does for a while."""
@@ -115,14 +133,16 @@ class WorkerRoom:
 
 @asynccontextmanager
 async def worker_room(
-    folder: Path, spec: ModelSpec, ranges: Sequence[LayerRange], options: WorkerOptions = OPTIONS
+    folder: Path, spec: ModelSpec, ranges: Sequence[LayerRange], options: WorkerOptions = OPTIONS, disks=()
 ) -> AsyncIterator[WorkerRoom]:
     async with trio.open_nursery() as nursery:
         engines = [
             await WorkerEngine.spawn(nursery, folder, spec, layers, generation=1, log=print, options=options)
             for layers in ranges
         ]
-        room = WorkerRoom(spec, engines, nursery)
+        room = WorkerRoom(spec, engines, nursery, disks)
+        for disk in disks:
+            nursery.start_soon(disk.run)
         await room.start()
         try:
             yield room
