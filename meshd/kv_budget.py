@@ -50,7 +50,7 @@ class WindowedSpec(ModelSpec):
         return cls(**_spec_fields(spec), window=window)
 
     def json(self) -> Mapping[str, Any]:
-        return {**ModelSpec.json(self), "window": asdict(self.window)}
+        return {**ModelSpec.json(self), "sliding_window": asdict(self.window)}
 
 
 def without_window(spec: ModelSpec) -> ModelSpec:

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.table import Table
 
@@ -26,6 +27,7 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import on_processor
+from meshd.kv_budget import SlidingWindow, WindowedSpec
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.routing.speedup import Speedup
@@ -226,7 +228,7 @@ def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int 
 def spec_of(document: Mapping[str, Any]) -> ModelSpec:
     """Build a ModelSpec from ``/mesh/model``, with just the sizes an election needs."""
     embed, head = int(document["embed_bytes"]), int(document["head_bytes"])
-    return ModelSpec(
+    spec = ModelSpec(
         name=document["model"],
         digest=document["digest"],
         dtype=document["dtype"],
@@ -240,6 +242,9 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
         kv_bytes_per_token_layer=document["kv_bytes_per_token_layer"],
         context=document["context"],
     )
+    if "sliding_window" not in document:
+        return spec
+    return WindowedSpec.of(spec, msgspec.convert(document["sliding_window"], SlidingWindow))
 
 
 def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Participant]:

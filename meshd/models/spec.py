@@ -11,7 +11,7 @@ import importlib.util
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from pathlib import Path
 from statistics import median_low
@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from meshd.dtypes import DTYPES, WIRE_BYTES, wire_dtype
 from meshd.errors import ModelRefused
+from meshd.kv_budget import WindowedSpec
 from meshd.models.checkpoint import (
     JSON_CAP_BYTES,
     Checkpoint,
@@ -28,7 +29,15 @@ from meshd.models.checkpoint import (
     read_checkpoint,
 )
 from meshd.models.files import disk_errors
-from meshd.models.gguf.architectures import PLANNED_STATES, Survey, cached_values, facts_of
+from meshd.models.gguf.architectures import (
+    PLANNED_STATES,
+    GgufFacts,
+    Survey,
+    cached_values,
+    facts_of,
+    state_bytes,
+    window_of,
+)
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------
@@ -279,6 +288,17 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
         eos_ids=tuple(sorted(token for token in ends.eos if 0 <= token < vocab)),
         bos_id=ends.bos if ends.bos is not None and 0 <= ends.bos < vocab else None,
     )
+
+
+def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
+    """A GGUF's sizes for planning, with what stored specs lack: its sliding window, or the recurrent states of a listed model."""
+    metadata = facts.values
+    if (window := window_of(metadata)) is not None:
+        return WindowedSpec.of(spec, window)
+    if facts.survey is not None:
+        return spec
+    sizes = (size + PLANNED_STATES * state_bytes(metadata, [layer]) for layer, size in enumerate(spec.layer_bytes))
+    return replace(spec, layer_bytes=tuple(sizes))
 
 
 def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:

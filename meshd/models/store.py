@@ -41,7 +41,7 @@ from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
 from meshd.models.names import find_model, nearest_model, without_host
 from meshd.models.projector import with_projector
-from meshd.models.spec import ModelFolder, open_folder
+from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
 
 SLICE_FILES: Final = (
@@ -78,6 +78,11 @@ class StoredModel:
         """Ranges of this model begin at multiples of this. Raises ModelRefused."""
         return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
 
+    @property
+    def planned_spec(self) -> ModelSpec:
+        """`spec` with all that its sessions take. Raises ModelRefused."""
+        return with_session_memory(self.spec, facts) if (facts := self._gguf_facts()) else self.spec
+
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
             return None
@@ -112,7 +117,7 @@ class LocalModel:
     def stored(cls, model: StoredModel) -> LocalModel:
         """A model of the store."""
         return cls(
-            model.spec,
+            model.planned_spec,
             model.path,
             quantisation=model.quantisation,
             stride=model.stride,

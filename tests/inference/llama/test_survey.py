@@ -17,10 +17,10 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
 from meshd.models.pull import pull
 from meshd.models.qspec import QspecFile
-from meshd.models.store import ModelStore
+from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.exactness import assert_exact
-from tests.models.tiny_gguf import HIDDEN, KV_HEADS, WIDTH, tiny_gguf
+from tests.models.tiny_gguf import HEADS, HIDDEN, KV_HEADS, WIDTH, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
@@ -106,3 +106,10 @@ def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, archite
     with pytest.raises(ModelRefused, match=f"'{architecture}' cannot be run: .*{why}"):
         pulled(tmp_path, architecture, layers=1)
     assert not ModelStore.under(tmp_path).names()
+
+
+def test_a_listed_hybrid_is_planned_with_its_states_though_its_manifest_lacks_them(tmp_path):
+    _, model = pulled(tmp_path, "qwen35", layers=4)
+    state = 4 * (WIDTH * HEADS * WIDTH + 3 * (HEADS + 2 * KV_HEADS) * WIDTH)
+    sizes = zip(LocalModel.stored(model).spec.layer_bytes, model.manifest.spec.layer_bytes, strict=True)
+    assert [planned - weights for planned, weights in sizes] == [13 * state] * 3 + [0]

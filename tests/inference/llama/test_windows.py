@@ -15,9 +15,9 @@ from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import window_cache
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import REWIND_TOKENS, WindowedSpec, kv_bytes_for, tokens_held
-from meshd.models.gguf.architectures import window_of
+from meshd.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
 from meshd.models.manifest import read_facts, read_manifest
+from meshd.models.spec import with_session_memory
 from meshd.vocabulary import MB, LayerRange
 from tests.copies.test_engines import IDS, Worker
 from tests.models.tiny_gguf import stored, tiny_gguf
@@ -32,7 +32,7 @@ class Model:
     def __init__(self, folder, stack):
         self.folder, self._stack = folder, stack
         self.plain = read_manifest(folder).spec
-        self.spec = WindowedSpec.of(self.plain, window_of(read_facts(folder).values))
+        self.spec = with_session_memory(self.plain, read_facts(folder))
 
     def stage(self, layers=WHOLE, kv_bytes=32 * MB):
         return self._stack.enter_context(closing(stages.LlamaStage(self.folder, layers, threads=1, kv_bytes=kv_bytes)))
@@ -59,7 +59,10 @@ def read(stage, state, ids, prompt=PROMPT):
     return stage.step(state.layers, [Item(state, state.have, n, n, prompt, ids[state.have :])], logits=True)[0]
 
 
-@pytest.mark.parametrize(("architecture", "more"), [("gemma3", {}), ("gpt-oss", {}), ("gemma4", {"shared_kv": 3})])
+@pytest.mark.parametrize(
+    ("architecture", "more"),
+    [("gemma3", {}), pytest.param("gpt-oss", {}, marks=pytest.mark.soak), ("gemma4", {"shared_kv": 3})],
+)
 def test_sessions_that_fork_go_back_and_share_batches_in_a_tight_budget(model_of, monkeypatch, architecture, more):
     monkeypatch.setattr(window_cache, "_FIRST_SLOTS", 64)
     model, dice = model_of(architecture, **more), random.Random(architecture)
