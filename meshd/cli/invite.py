@@ -47,6 +47,9 @@ _QUIET_ZONE: Final = 4  # modules, as the QR standard asks
 
 def invite(
     ask_only: Annotated[bool, typer.Option("--ask-only", help="A link for a browser, which may only ask.")] = False,
+    vpn: Annotated[
+        bool, typer.Option("--vpn", help="For another place: use the WireGuard or Tailscale address.")
+    ] = False,
     ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it lasts; 15m, 8h or 30d.")] = "1h",
     revoke: Annotated[bool, typer.Option("--revoke", help="End all invites of the room.")] = False,
     url: NodeUrl = None,
@@ -65,7 +68,7 @@ def invite(
         if revoke:
             _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
             return
-        made = _post(room, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s})
+        made = _post(room, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
     if made["notice"]:
         typer.echo(made["notice"], err=True)
     if made["restarts"]:
@@ -292,8 +295,8 @@ def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
         bound, *others = map(Endpoint.parse, welcome.seeds)
     except httpx.RequestError as error:
         raise LocalError(
-            f"{link.http} does not answer ({why(error)}); check that its node runs, that both devices are on one network,"
-            f" and that its firewall lets port {link.http.port} in"
+            f"{link.http} does not answer ({why(error)}); check that its node runs, that both devices are on one network"
+            f" or VPN (`meshd invite --vpn`), and that its firewall lets port {link.http.port} in"
         ) from None
     except (ValueError, RecursionError, BadFrame, httpx.InvalidURL):
         raise LocalError(f"{link.http} is not the node that made this invite; ask for a new one") from None

@@ -21,7 +21,7 @@ from meshd.api.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.dtypes import file_format
 from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound
-from meshd.gossip.addresses import advertised, advertised_http, interfaces, is_literal
+from meshd.gossip.addresses import advertised, advertised_http, in_vpns, interfaces, is_literal
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
@@ -44,6 +44,8 @@ _DEVICE_MAY: Final = (
 _GUEST_MAY: Final = "Anyone with this link may ask the room and see its devices. They cannot join it or change it."
 _OPENED: Final = "This node had no mesh key. It made one, and restarts to open itself to the network."
 _KEYED: Final = "This node had no mesh key. It made one, and restarts to use it."
+_NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
+_NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
 _LOCAL: Final = (
     "The invite works on this device only: connect it to a network, and start its node without a loopback address"
     " in --http and --mesh."
@@ -90,14 +92,19 @@ class InviteApi:
     async def _invite(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body.strip() or b"{}")
         # A misspelled ask_only must not yield the invite that allows more.
-        if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s"}):
-            raise CallerError(f"unknown field {unknown[0][:40]!r}; an invite takes ask_only and ttl_s")
+        if unknown := sorted(fields.document.keys() - {"ask_only", "ttl_s", "vpn"}):
+            raise CallerError(f"unknown field {unknown[0][:40]!r}; an invite takes ask_only, ttl_s and vpn")
         ask_only, ttl_s = fields.flag("ask_only"), round(fields.number("ttl_s", DEFAULT_TTL_S, 1, MAX_TTL_S))
         if not (ask_only or request.proven):
             raise key_refused("this system cannot tell who calls, so a device's invite needs `meshd invite` or the key")
+        vpn, present = fields.flag("vpn"), interfaces()
+        if vpn and not in_vpns(Endpoint("0.0.0.0", 0), present) + in_vpns(Endpoint("::", 0), present):
+            raise Conflict(_NO_VPN)
         wheel = b"" if ask_only else await self._own_wheel()
         room_key = (self._table.ring or self._make_key()).first
-        http, *others = self._addresses(request)
+        tunnelled = in_vpns(self._http, present)
+        http, *others = (vpn and tunnelled) or self._addresses(request)
+        others = [each for each in others if vpn or each not in tunnelled]
         typed = None
         if ask_only:
             guest = f"mesh-ask-{secrets.token_hex(16)}"
@@ -115,6 +122,8 @@ class InviteApi:
             (self._keyless, _KEYED if self._http.is_loopback else _OPENED),
             (local, _LOCAL),
             (others, f"On this device's other networks, replace {http} with {' or '.join(map(str, others))}."),
+            (tunnelled and http not in tunnelled, "For a device in another place, run `meshd invite --vpn`."),
+            (vpn and not tunnelled, _NOT_IN_VPN),
             (ask_only and unreached, f"Not yet valid at {', '.join(unreached)}: no answer, or an older meshd."),
         )
         if self._keyless:
