@@ -539,6 +539,8 @@ class HopSession:
             guessed=len(step.guess),
             answers=plan.answers if step.start < plan.prompt_len else (),
             spans=plan.spans,
+            window=step.guess[1 - step.emit :] if last and step.emit > 1 else (),
+            drafts=step.drafts,
         )
         if last and (guide := step.guide) is not None:
             run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
@@ -592,6 +594,8 @@ class HopSession:
                 trail=trail,
                 prepared=step.n == 0,
                 guess=step.guess,
+                drafts=ran.drafts,
+                draft_ms=ran.draft_ms,
             )
             return [Send(self.entry, reply, item.source)]
         onward = structs.replace(

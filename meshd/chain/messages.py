@@ -31,10 +31,11 @@ from msgspec import Meta, Struct, field, structs
 from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
-from meshd.inference.engine import Choice, Sampling
+from meshd.inference.engine import Choice, DraftCount, DraftIds, Sampling
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers
 from meshd.links.codec import (
+    Amount,
     Count,
     Finite,
     HexNodeId,
@@ -171,7 +172,7 @@ class Step(Payload, frozen=True):
 
     KIND = "chain.step"
     BODY = "rows"
-    SPARSE = ("guess", "recent", "guide")
+    SPARSE = ("guess", "recent", "guide", "drafts")
 
     plan: Plan
     seq: Count
@@ -186,6 +187,7 @@ class Step(Payload, frozen=True):
     guess: _Guess = ()
     recent: _Guess = ()
     guide: Guide | None = None
+    drafts: DraftCount = 0  # so many guesses are wanted of the exit's draft head
 
     def __post_init__(self) -> None:
         if self.emit > self.n or (self.guess and not self.n) or len(self.recent) > self.final:
@@ -289,11 +291,12 @@ class Fill(_OfAttempt, frozen=True):
 class Reply(_OfAttempt, frozen=True):
     """The exit computed everything up to ``end``; ``choices`` are what the step asked to draw. ``prepared``: n was 0.
 
-    ``guess`` as in the step: a choice counts only if every guess before its position came true.
+    ``guess`` as in the step: a choice counts only if every guess before its position came true. ``drafts`` and
+    ``draft_ms`` as in `Ran`.
     """
 
     KIND = "chain.reply"
-    SPARSE = ("guess",)
+    SPARSE = ("guess", "drafts", "draft_ms")
 
     seq: Count
     end: Position
@@ -301,6 +304,8 @@ class Reply(_OfAttempt, frozen=True):
     choices: Annotated[tuple[Choice, ...], Meta(max_length=MAX_CHOICES)] = ()
     trail: _Trail = ()
     guess: _Guess = ()
+    drafts: DraftIds = ()
+    draft_ms: Amount = 0.0
 
     def to_wire(self) -> object:
         return structs.replace(self, trail=_short(self.trail))

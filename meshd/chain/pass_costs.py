@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from meshd.chain.messages import MAX_GUESS, Trace
+from meshd.inference.engine import MAX_DRAFTS
 
 MAX_WINDOW: Final = 8  # guesses beside one token
 WORTHWHILE: Final = 1.08
@@ -39,8 +40,14 @@ class GuessPlan(NamedTuple):
     width: int = 0
     depth: int = 1
 
+    @property
+    def guesses(self) -> int:
+        """The most that are under way at once."""
+        return max(self.window, self.depth * self.width - 1)
+
 
 PLAIN: Final = GuessPlan()
+TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
 
 
 @dataclass(slots=True)
@@ -82,6 +89,11 @@ class PassCosts:
         self._single_rows = 0  # passes of one row so far
         self._others = 0
 
+    @property
+    def quiet(self) -> bool:
+        """Whether a `TRIAL` would show what a row costs, and delay no other answer."""
+        return self._single_rows >= 2 and not self._others
+
     def learn(self, trail: Sequence[Trace], elapsed_s: float, rows: int, *, overlapped: bool) -> None:
         """Record a pass of ``rows``. ``overlapped``: another step of the answer was under way at the same time."""
         self._others = max(trace.others for trace in trail)
@@ -111,9 +123,9 @@ class PassCosts:
             self._overlapped = self._overlapped or _StageTimes(self._alone.total_s, self._alone.slowest_s)
             self._overlapped.approach(times, _NEWEST_OVERLAPPED)
 
-    def best(self, chance: float, guess_s: float, *, pipelines: bool) -> GuessPlan:
+    def best(self, chance: float, guess_s: float, *, pipelines: bool, at_exit: bool = False) -> GuessPlan:
         """The fastest use of guesses that are right with ``chance`` and take ``guess_s`` each. Without ``pipelines``, the depth
-        is 1."""
+        is 1. ``at_exit``: the last stage makes all guesses anew with every step, as a draft head does."""
         chance = min(chance, _SUREST)
         if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
             return PLAIN
@@ -121,7 +133,11 @@ class PassCosts:
         widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else MAX_WINDOW + 1
         for width in range(1, widest + 1):
             plan = self._windows(self._alone, chance, guess_s, width)
-            if pipelines:
+            if pipelines and at_exit:
+                for depth in range(2, (MAX_DRAFTS + 1) // width + 1):
+                    exit_s = (depth * width - 1) * guess_s
+                    plan = max(plan, self._pipelined(self._alone, chance, 0.0, width, deepest=depth, exit_s=exit_s))
+            elif pipelines:
                 plan = max(plan, self._pipelined(self._alone, chance, guess_s, width))
             if plan.gain < before and width > 2:
                 break
@@ -135,18 +151,28 @@ class PassCosts:
         tokens = (1.0 - chance**width) / (1.0 - chance)
         return GuessPlan(tokens * self._pass_s(alone, 1) / (wait_s + self._pass_s(alone, width)), width - 1)
 
-    def _pipelined(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> GuessPlan:
+    def _pipelined(
+        self,
+        alone: _StageTimes,
+        chance: float,
+        guess_s: float,
+        width: int,
+        *,
+        deepest: int = MAX_GUESS,
+        exit_s: float = 0.0,
+    ) -> GuessPlan:
+        """``exit_s`` is what the last stage adds to each step."""
         times = self._overlapped or alone
-        pass_s = self._pass_s(times, width)
-        interval_s = max(times.slowest_s * self._stretch(width) + _STEP_S, width * guess_s)
-        depth = min(math.ceil(pass_s / interval_s - 0.1), MAX_GUESS // width)
+        pass_s = self._pass_s(times, width) + exit_s
+        interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_S, width * guess_s)
+        depth = min(math.ceil(pass_s / interval_s - 0.1), MAX_GUESS // width, deepest)
         if self._others:  # half of its share, so that the stages stay mostly idle for the others' steps
             depth //= 2 * (1 + self._others)
         if depth < 2:
             return GuessPlan(0.0)
         interval_s = max(interval_s, pass_s / depth)
         first = 1 if guess_s else width  # the last token does not wait for guesses that can follow it
-        first_s = self._pass_s(times, first)
+        first_s = self._pass_s(times, first) + exit_s
         taken_s = first_s + chance**first * (pass_s - first_s + interval_s / (1.0 - chance**width))
         return GuessPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
 

@@ -20,9 +20,11 @@ from itertools import takewhile
 from typing import Final
 
 from meshd.chain.drafts import Drafts
+from meshd.chain.head_drafts import HeadDrafts
 from meshd.chain.messages import MAX_GUESS, Reply
-from meshd.chain.pass_costs import PLAIN, GuessPlan, PassCosts, RowCost
+from meshd.chain.pass_costs import PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
 from meshd.chain.steps import Attempt, StepBuilder
+from meshd.inference.engine import MAX_DRAFTS
 from meshd.vocabulary import NodeId
 
 LEAST_CHANCE: Final = 0.05  # that a step holds; below it, a stage had better stay idle
@@ -49,6 +51,7 @@ class Pipeline:
         self.accepted = 0  # guesses that came true
         self._steps = steps
         self._sources, self._pipelines = speculation.sources, speculation.pipelines
+        self._head = next((source for source in self._sources if isinstance(source, HeadDrafts)), None)
         self._costs = PassCosts(speculation.row_cost)
         self._proposed: Counter[str] = Counter()
 
@@ -89,6 +92,12 @@ class Pipeline:
         guess = source.propose(ids, ahead, most)  # even if it cannot go yet, so that it is at hand then
         return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
 
+    def drafts_wanted(self, attempt: Attempt) -> int:
+        """How many guesses the exit's draft head is to send back with the next step."""
+        if (head := self._head) is None or not (head.guess_s and attempt.windows):
+            return 0
+        return max(0, min(self._plan(attempt, head, head.share).guesses, MAX_DRAFTS, self._steps.left - 2))
+
     def verify(self, attempt: Attempt) -> int | None:
         """Compare the guesses under way with the final ids. If that voids steps, return the seq of the last."""
         right = 0
@@ -102,6 +111,8 @@ class Pipeline:
 
     def learn(self, attempt: Attempt, reply: Reply, now: float) -> None:
         """Measure the pass that ``reply`` ends."""
+        if self._head is not None:
+            self._head.heard(self._steps.ids, reply)
         sent = attempt.answered
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
@@ -111,10 +122,17 @@ class Pipeline:
         best: tuple[GuessPlan, Drafts, float] | None = None
         for source in self._sources if attempt.windows else ():
             chance = source.chance(self._steps.ids, attempt.guesses)
-            plan = self._costs.best(chance, source.guess_s, pipelines=attempt.pipelines)
+            plan = self._plan(attempt, source, chance)
             if plan.gain > (best[0] if best else PLAIN).gain:
                 best = plan, source, chance
         return best
+
+    def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
+        """A draft head is tried once in every answer, because its time is measured only when it guesses."""
+        is_head = source is self._head
+        plan = self._costs.best(chance, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head)
+        untried = is_head and chance > 0.0 and not self._proposed[source.source]
+        return max(plan, TRIAL) if untried and self._costs.quiet else plan
 
     def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
         """Count the guesses as under way. Nothing follows an end token, so its row is not worth computing."""

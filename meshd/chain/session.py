@@ -555,7 +555,8 @@ class Session:
 
     def _step(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
         remaining_s = min(LONGEST_S, self._expires - now)
-        step = self._steps.step(attempt.number, attempt.route, start, n, remaining_s, guess=tuple(attempt.guesses))
+        guess, drafts = tuple(attempt.guesses), self.pipeline.drafts_wanted(attempt)
+        step = self._steps.step(attempt.number, attempt.route, start, n, remaining_s, guess=guess, drafts=drafts)
         attempt.record(step, now)
         return Send(attempt.route[0].node_id, step)
 

@@ -254,7 +254,15 @@ class StepBuilder:
         return first
 
     def step(
-        self, attempt: int, route: Route, start: int, n: int, remaining_s: float, *, guess: tuple[int, ...] = ()
+        self,
+        attempt: int,
+        route: Route,
+        start: int,
+        n: int,
+        remaining_s: float,
+        *,
+        guess: tuple[int, ...] = (),
+        drafts: int = 0,
     ) -> Step:
         """Build the next step: ids ``[start, start + n)``, then the guesses. Each row from the last known id on samples a
         token. ``guess`` begins behind the known ids, and a speculative step (``n`` 0) starts within it."""
@@ -285,6 +293,7 @@ class StepBuilder:
             guess=guess,
             recent=tuple(self.ids[doubted:final]) if doubted < self._guessed.stop else (),
             guide=guide,
+            drafts=drafts,
         )
 
     def _rows(self, ids: list[int], start: int) -> bytes:

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from meshd.chain.drafts import Drafts, DraftSource, Wake, prompt_lookup
+from meshd.chain.head_drafts import own_head
 from meshd.chain.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.config import Config
@@ -52,7 +53,8 @@ class DraftService:
     """``sources`` is the table that the entry asks. Run it in a nursery."""
 
     def __init__(self, config: Config, roster: Roster, served: ServedModel, memory: NodeMemory) -> None:
-        self.sources: Sequence[DraftSource] = () if config.draft == "off" else (self._small_model, prompt_lookup)
+        own = (own_head,) if config.draft == "auto" else ()
+        self.sources: Sequence[DraftSource] = () if config.draft == "off" else (*own, self._small_model, prompt_lookup)
         self._config, self._roster, self._served, self._memory = config, roster, served, memory
         self._name = config.draft
         self._loaded: DraftModel | None = None
@@ -66,7 +68,10 @@ class DraftService:
         loaded, trouble = self._loaded, self._trouble
         if loaded is not None and loaded.tried >= _JUDGED and loaded.right < _USELESS * loaded.tried:
             trouble = f"only {loaded.right} of its {loaded.tried} guesses were right"
-        return (f"the draft model {self._name} does not speed answers up: {trouble}",) if trouble else ()
+        of_head = self._served.engine.health().draft_warning if self._served.engine else ""
+        return tuple(
+            filter(None, (of_head, trouble and f"the draft model {self._name} does not speed answers up: {trouble}"))
+        )
 
     def guessing(self) -> Guessing:
         """What the small model promises, for the choice of a route."""
@@ -78,7 +83,7 @@ class DraftService:
             return
         large = await serving.found()
         if self._name == "auto":
-            if (sibling := sibling_of(large.spec.name)) is None:
+            if large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
                 return
             self._name = await self._await_sibling(sibling, large, serving)
         while True:

@@ -27,8 +27,9 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.inference.worker.messages import no_draft_head
 from meshd.models.manifest import SidecarRecord, read_manifest
-from meshd.models.sidecars import Sidecar
+from meshd.models.sidecars import DRAFT_HEAD, Sidecar
 from meshd.models.spec import tensors_of
 from meshd.models.store import LocalModel
 from meshd.sharing.fetch import Fetcher
@@ -109,6 +110,7 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 
 MOST_CUTS: Final = 3
 PROGRESS_S: Final = 5.0
+DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
 
 
 class LoadingLog:
@@ -204,6 +206,7 @@ class StageLoader:
         await self._integrity.check_small_files()
         await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
         await self._integrity.check_layers(layers, lambda share: progress("checking", share))
+        draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
         return await WorkerEngine.spawn(
             self._nursery,
             served.folder,
@@ -222,6 +225,21 @@ class StageLoader:
                 prefix_ttl_s=self._config.prefix_cache_ttl,
                 gpu=placement.gpu,
                 cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
+                draft_head_leaves=draft_head_leaves,
+                warnings=warnings,
             ),
             progress=lambda share: progress("loading", share),
         )
+
+    async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
+        """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""
+        served, spec = self._local, self._local.spec
+        if served.draft_head is None or layers.end < spec.num_layers or self._config.draft != "auto":
+            return 0, ()
+        try:
+            await self._weights.ensure_sidecar(served, DRAFT_HEAD, served.draft_head, progress)
+            if not spec.tied:  # the head looks tokens up, and the table comes with the first layer
+                await self._weights.ensure(served, LayerRange(0, 1), progress)
+        except MeshdError as error:
+            return 0, (no_draft_head(f"this node lacks it ({error.message})"),)
+        return min(spec.context, self._config.context or DRAFT_HEAD_LEAVES), ()

@@ -34,8 +34,11 @@ from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 MAX_TOP: Final = 20  # alternatives of a token
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 MAX_BIASES: Final = 1024
+MAX_DRAFTS: Final = 8  # guesses of a draft head for one step
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
+DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
+DraftIds = Annotated[tuple[TokenId, ...], Meta(max_length=MAX_DRAFTS)]
 _Share = Annotated[float, Meta(ge=0, le=1)]
 _Penalty = Annotated[float, Meta(ge=-100, le=100)]
 
@@ -114,6 +117,8 @@ class Run(Packed, frozen=True):
     answers: Answers = ()
     spans: Spans = ()
     guessed: Position = 0  # so many of the positions before its end hold guesses, those of earlier runs included
+    window: tuple[TokenId, ...] = ()  # at the model's end: the guesses in the emitted rows behind the first
+    drafts: DraftCount = 0  # and how many the model's draft head is to make, if it is loaded
 
     def __post_init__(self) -> None:
         if self.emit > self.n:
@@ -169,7 +174,10 @@ class Computed(Struct, frozen=True):
 
 
 class Ran(Packed, frozen=True):
-    """A run's result: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting."""
+    """A run's result: the emitted residual rows, or the choices at the model's end. ``compute_ms`` excludes waiting.
+
+    ``drafts`` follow the last choice that counts. ``draft_ms`` is what one takes, and 0 without a draft head.
+    """
 
     KIND = "ran"
 
@@ -178,6 +186,8 @@ class Ran(Packed, frozen=True):
     compute_ms: Amount = 0.0
     queue_ms: Amount = 0.0
     batch: Count = 1
+    drafts: DraftIds = ()
+    draft_ms: Amount = 0.0
 
 
 class Export(Packed, frozen=True):
@@ -353,6 +363,7 @@ class EngineHealth:
     alive: bool = True
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
+    draft_warning: str = ""  # `Drafter.warning`
 
 
 Settle = Callable[[Ran | MeshdError], None]

@@ -1,5 +1,7 @@
 """Sources of guesses for tests: the rehearsal model never repeats itself, so prompt lookup finds nothing."""
 
+from msgspec import structs
+
 
 class ScriptedDrafts:
     """Guesses the ``ids`` as they will be, each one right with the chance ``right``, and a random number at a time. With a
@@ -21,3 +23,16 @@ class ScriptedDrafts:
 
     def close(self):
         pass
+
+
+class ScriptedHead:
+    """A draft head at an exit, which always makes the same guess for a position."""
+
+    def __init__(self, ids, rng, right, guess_s):
+        self.fixed, self.guess_s, self.made = ScriptedDrafts(ids, rng, right).guesses(0, len(ids)), guess_s, 0
+
+    def added_to(self, ran, run):
+        last = next((each for each, guess in zip(ran.choices, run.window, strict=False) if each.token != guess), None)
+        self.made += run.drafts
+        drafts = self.fixed[(last or ran.choices[-1]).position + 1 :][: run.drafts]
+        return structs.replace(ran, drafts=drafts, draft_ms=1000 * self.guess_s)

@@ -6,12 +6,13 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from meshd.chain.head_drafts import HeadDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.errors import Busy, DeadlineExceeded, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
-from tests.fakes.drafts import ScriptedDrafts
+from tests.fakes.drafts import ScriptedDrafts, ScriptedHead
 from tests.fakes.rehearsal import states
 from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
@@ -107,7 +108,11 @@ class Schedule:
             drafts = (
                 [ScriptedDrafts((*prompt, *want), rng, guess_s=rng.choice([0.0, 0.0005]))] if rng.random() < 0.8 else []
             )
-            one = self.room.request(ENTRY, request, drafts=drafts)
+            head = (
+                ScriptedHead((*prompt, *want), random.Random(n), 0.8, 0.0002) if self.tally.requests % 3 == 0 else None
+            )
+            drafts = [HeadDrafts(), *drafts[: n % 2]] if head else drafts
+            one = self.room.request(ENTRY, request, drafts=drafts, head=head)
         except StageUnavailable:
             assert not self.calm, "layers are there and no route was found"
             self.tally.failed += 1

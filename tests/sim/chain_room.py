@@ -120,6 +120,7 @@ class SimRoom:
         self.events: deque[tuple[float, tuple[object, ...]]] = deque(maxlen=4000)
         self.messages: Counter[str] = Counter()
         self.latency_s = 0.0005
+        self.heads = {}  # by session: the `ScriptedHead` of its exits
         self.row_share = 0.0  # what a further row costs, as a share of the first
         self.lossy: Callable[[], list[float]] | None = None  # delays of the copies of one message; empty: lost
         self.cuts: set[tuple[NodeId, NodeId]] = set()
@@ -272,7 +273,7 @@ class SimRoom:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def request(self, entry: int, request: GenerationRequest, *, drafts=()) -> Running:
+    def request(self, entry: int, request: GenerationRequest, *, drafts=(), head=None) -> Running:
         number = len(self.running) + 1
         session = SessionId(f"{self.rng.getrandbits(96):024x}{number:08x}")
         planned = self.planner.choose(self.directory, DIGEST, self.num_layers, pinned=request.pinned, now=self.now)
@@ -288,7 +289,7 @@ class SimRoom:
             speculation=Speculation(drafts, lambda node: self.nodes[node].pipelines),
         )
         one = Running(core, node_id(entry), self.now, request.deadline_s or 1e9)
-        self.running[session] = one
+        self.running[session], self.heads[session] = one, head
         self.note("REQUEST", session[-4:], "route", [(short(h.node_id), str(h.layers)) for h in planned.hops])
         self._session_effects(one, core.start(self.now))
         return one
@@ -436,6 +437,7 @@ class SimRoom:
         if not isinstance(job, ReadLog):
             rows = job.run.n if isinstance(job, Compute) else 1
             delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))
+        head = self.heads.get(job.session) if isinstance(job, Compute) and job.run.sampling and job.run.emit else None
 
         def settle() -> None:
             if one.epoch != epoch or one.worker is None or one.forgotten[job.session] != forgotten:
@@ -445,10 +447,11 @@ class SimRoom:
             outcome = _outcome(one.worker, job)
             if isinstance(outcome, Ran):
                 outcome = structs.replace(outcome, compute_ms=1000 * delay)
+                outcome = head.added_to(outcome, job.run) if head else outcome
             self._hop_effects(node, one.hops.settle(job, outcome, self.now))
             self._wake_hops(one)
 
-        self.after(delay, lambda: self.at_node(node, settle))
+        self.after(delay + (head.guess_s * job.run.drafts if head else 0.0), lambda: self.at_node(node, settle))
 
     def _send(self, source: NodeId, send: Send) -> None:
         to, message = send.to, send.message

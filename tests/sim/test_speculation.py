@@ -4,10 +4,11 @@ from random import Random
 
 import pytest
 
+from meshd.chain.head_drafts import HeadDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
-from tests.fakes.drafts import ScriptedDrafts
+from tests.fakes.drafts import ScriptedDrafts, ScriptedHead
 from tests.sim.chain_room import SimRoom, node_id
 
 LAYERS, TOKENS, PASS_S = 8, 200, 0.2
@@ -43,9 +44,9 @@ def room_of(stages, *, latency_s=0.002, row_share=1.0):
     return room
 
 
-def speed(room, drafts, clients=1):
+def speed(room, drafts, clients=1, head=None):
     """As a multiple of one device's without guesses."""
-    answers = [room.request(1, GenerationRequest(PROMPT, TOKENS), drafts=drafts) for _ in range(clients)]
+    answers = [room.request(1, GenerationRequest(PROMPT, TOKENS), drafts=drafts, head=head) for _ in range(clients)]
     assert room.run(lambda: all(one.over for one in answers), 1000.0)
     assert all(one.tokens == WANT and one.core.attempts == 1 for one in answers), room.trace(60)
     return PASS_S * (TOKENS - 1) / (answers[0].token_times[-1] - answers[0].token_times[0])
@@ -57,6 +58,23 @@ def speed(room, drafts, clients=1):
 )
 def test_every_stage_makes_an_answer_faster_although_rows_are_dear(stages, right, least):
     assert speed(room_of(stages), [SteadyDrafts(right)]) >= least
+
+
+@pytest.mark.parametrize(
+    ("stages", "row_share", "right", "least"),
+    [(1, 0.05, 0.85, 2.0), (1, 1.0, 0.85, 0.95), (2, 1.0, 0.85, 1.3), (4, 1.0, 0.85, 1.5), (4, 1.0, 0.0, 0.9)],
+)
+def test_a_draft_head_is_asked_for_as_many_guesses_as_pay(stages, row_share, right, least):
+    room = room_of(stages, row_share=row_share)
+    head = ScriptedHead((*PROMPT, *WANT), Random(1), right, PASS_S / 10)
+    assert speed(room, [HeadDrafts()], head=head) >= least
+
+
+def test_an_answer_without_guesses_costs_the_draft_head_nothing():
+    room = room_of(2)
+    head = ScriptedHead((*PROMPT, *WANT), Random(1), 1.0, PASS_S / 10)
+    speed(room, [], head=head)
+    assert not head.made
 
 
 def test_slow_links_carry_many_guesses_at_once():

@@ -46,6 +46,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         cuts=config.cuts,
         gpu=config.gpu,
         exact=config.deterministic,
+        draft_head=bool(config.draft_head_leaves),
         progress=lambda part: progress(0.9 * part),
     )
     warnings = [*stage.measure(PassedChecks(Path(config.folder).parent), config.digest), *loading_warnings()]

@@ -38,6 +38,7 @@ from meshd.inference.llama_engine.window_cache import WindowCache
 
 LOGITS: Final = "result_output"
 """The library's name for the last node."""
+_HIDDEN: Final = b"result_norm"  # and for the rows of which it is made
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _RECORDED: Final = 1 << 30  # a flag of ours, on the nodes of a graph that is known
@@ -47,6 +48,7 @@ _RECORDED: Final = 1 << 30  # a flag of ours, on the nodes of a graph that is kn
 class Pass:
     """What one pass computes. Rows replace the result of the node ``entry``, and the result of the node ``leave`` comes back.
     ``earlier`` and ``later``: the nodes before and after these must be computed too. ``joined``: the rows all see each other.
+    ``hidden``: each row of logits is followed by the hidden state that it was made of, which a draft head needs.
 
     ``rotary`` replaces the positions by which M-RoPE rotates the rows (int32, ``[4, n]``). The library would also file a picture
     under these, all at one position. Here every row keeps a position of its own, so states are cut and copied as for text.
@@ -59,6 +61,7 @@ class Pass:
     matmul: MatmulPlan | None = None
     rotary: bytes = field(default=b"", compare=False)
     joined: bool = False
+    hidden: bool = False
 
 
 class Evaluator(Protocol):
@@ -163,7 +166,7 @@ class _Program:
     def __init__(self, what: Pass, nodes: Iterable[GgmlTensor], backend: CpuBackend) -> None:
         self.what = what
         self._steps: list[Callable[[], None]] = []
-        self._given = self._result = np.empty(0)
+        self._given = self._hidden = self._result = np.empty(0)
         entry, leave, matmul = what.entry.encode(), what.leave.encode(), what.matmul
         product, no_work = operator("MUL_MAT"), set(map(operator, ("NONE", *VIEW_OPERATORS)))
         waiting: list[GgmlTensor] = []
@@ -187,6 +190,8 @@ class _Program:
                 waiting.append(listed.node)
             elif node.flags & COMPUTE and node.op not in no_work:
                 waiting.append(node)
+            if what.hidden and node.name == _HIDDEN:
+                then(partial(self._keep_hidden, node.rows()))
             if node.name == leave:
                 then(partial(self._leave, node.rows()))
         then(lambda: None)
@@ -202,8 +207,11 @@ class _Program:
             raise EngineFailed(f"llama.cpp split a pass of {len(self._given)} rows")
         memory[:] = self._given
 
+    def _keep_hidden(self, memory: Array) -> None:
+        self._hidden = memory.copy()
+
     def _leave(self, memory: Array) -> None:
-        self._result = memory.copy()
+        self._result = np.hstack((memory, self._hidden)) if self.what.hidden else memory.copy()
 
 
 class GraphTap:
@@ -216,6 +224,7 @@ class GraphTap:
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._entry = self._leave = self._rotary = b""
         self._later = False
+        self._hidden: list[Array] | None = None  # while it is wanted
         self._given: Array | None = None
         self._result: Array | None = None
 
@@ -224,22 +233,28 @@ class GraphTap:
         if ask:
             if self._rotary and (tensor := GgmlTensor.from_address(node)).op == operator("ROPE"):
                 _rotate(tensor, self._rotary)
-            return name in (self._entry, self._leave)
+            return name in (self._entry, self._leave) or (name == _HIDDEN and self._hidden is not None)
         if name == self._entry and self._given is not None and self._size(node) == self._given.nbytes:
             self._set(node, self._given.ctypes.data, 0, self._given.nbytes)
             self._given = None
+        if name == _HIDDEN and self._hidden is not None:
+            self._hidden.append(self._rows(node))
         if name == self._leave and self._given is None:
-            count, size = self._count(node), self._size(node)
-            self._result = np.empty((count, size // 4 // max(count, 1)), np.float32)
-            self._get(node, self._result.ctypes.data, 0, size)
+            self._result = np.hstack((self._rows(node), *self._hidden)) if self._hidden else self._rows(node)
             return self._later
         return True
+
+    def _rows(self, node: int) -> Array:
+        count, size = self._count(node), self._size(node)
+        rows: Array = np.empty((count, size // 4 // max(count, 1)), np.float32)
+        self._get(node, rows.ctypes.data, 0, size)
+        return rows
 
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
         self._entry, self._leave, self._later = what.entry.encode(), what.leave.encode(), what.later
         if what.rotary and not tensors_are_known():
             raise EngineFailed("this build of llama.cpp cannot take this model's pictures; `meshd install` brings one")
-        self._rotary = what.rotary
+        self._rotary, self._hidden = what.rotary, [] if what.hidden else None
         self._given, self._result = np.ascontiguousarray(rows), None
         if process() and self._result is None:
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {what.entry} to {what.leave}")

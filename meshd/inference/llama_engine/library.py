@@ -93,6 +93,7 @@ class Model:
         repacked: bool = False,
         gpu: str = "",
         threads: int = 1,
+        draft_head: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
@@ -104,7 +105,7 @@ class Model:
         self._devices = (_ADDRESS * 2)(*(handle for _, handle in found))
         options = lib.llama_model_default_params()
         options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
-        options.use_extra_bufts = repacked
+        options.use_extra_bufts, options.load_mtp = repacked, draft_head
         with contextlib.ExitStack() as held:
             if can_fill():  # a GPU's backend takes tensors from one thread only
                 self.handle = _load_in_place(piece, options, held, 1 if gpu else threads, progress)
@@ -224,7 +225,7 @@ class Context:
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
         options.n_seq_max, options.n_outputs_max = sessions, rows
         options.n_threads = options.n_threads_batch = 1 if runner else threads
-        options.flash_attn_type = _flash_attention(kv_type, model.gpu_model)
+        options.flash_attn_type = flash_attention(kv_type, model.gpu_model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
         options.swa_full = windows is None  # the library's ring would lose the order of cells
@@ -317,7 +318,7 @@ class Context:
         lib.llama_free(self._handle)
 
 
-def _flash_attention(kv_type: int, gpu_model: str) -> int:
+def flash_attention(kv_type: int, gpu_model: str) -> int:
     """The flash attention setting. 1 on a CPU: without it batching changes the last bits, and a shared pool is slower. -1: use it
     if the GPU has it. 0 for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3)."""
     if kv_type == F32 or gpu_model.startswith("llvmpipe"):

@@ -156,6 +156,7 @@ class Segment:
         matmul: MatmulPlan | None = None,
         rotary: bytes = b"",
         joined: bool = False,
+        hidden: bool = False,
     ) -> Array:
         """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
         ``head_only``: the rows are already the last layer's output. See `Pass` for the others."""
@@ -172,7 +173,16 @@ class Segment:
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
         recurrent = bool(self._rules.recurrent)
         earlier = recurrent or entry == self._first  # before the first layer there is nothing to save
-        what = Pass(entry, leave, earlier, recurrent and end < self.layers.end, matmul, rotary, joined)
+        what = Pass(
+            entry,
+            leave,
+            earlier,
+            recurrent and end < self.layers.end,
+            matmul,
+            rotary,
+            joined,
+            hidden and wanted is not None,
+        )
         try:
             out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
             if out is None:

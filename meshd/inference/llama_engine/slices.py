@@ -28,6 +28,7 @@ from meshd.models.gguf.architectures import (
     BlockLayout,
     GgufFacts,
     architecture_of,
+    attention_layers,
     attention_widths,
     layer_count,
     layout_of,
@@ -35,9 +36,11 @@ from meshd.models.gguf.architectures import (
     part_shared,
     text_only,
 )
+from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.models.manifest import read_facts, read_manifest
+from meshd.models.sidecars import DRAFT_HEAD
 from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
@@ -104,6 +107,20 @@ def cut_slice(
         outer |= _without_table(outer) if layers.end == layer_count(facts.values) else _stand_in_vocabulary(outer)
     parts = [*outer.values(), *_blocks(holes, held, layout), *_shared(facts, layout)]
     return GgufSlice(folder, _metadata(facts, layout, parts), parts, attention_widths(facts.values, layout))
+
+
+def draft_head_slice(folder: Path) -> GgufSlice:
+    """The model's draft head with the token table and the output matrix. The library takes it for the block behind a model of one
+    layer, whose tensors may be missing."""
+    with disk_errors(folder):
+        facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
+        outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
+    parts = [_stored(facts, folder, tensor) for tensor in outer]
+    parts += [
+        Part(f"blk.1.{each.name}", TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in block
+    ]
+    metadata = _metadata(facts, BlockLayout((attention_layers(facts.values)[-1],) * 2, range(1, 2)), parts)
+    return GgufSlice(folder, metadata | {f"{facts.architecture}.nextn_predict_layers": ("UINT32", 1)}, parts)
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:

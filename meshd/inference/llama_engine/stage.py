@@ -39,6 +39,7 @@ from meshd.inference.llama_engine.checkpoints import (
     still_needed,
 )
 from meshd.inference.llama_engine.devices import unused_features
+from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
 from meshd.inference.llama_engine.library import VERSION, describe, start, widen
@@ -183,7 +184,7 @@ class LlamaState:
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
     ``precise`` computes in float32 from widened weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
-    Raises ModelRefused, StoreFull."""
+    With ``draft_head`` it is a `worker.stage.DraftingStage`. Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
     splits_blocks = False
@@ -199,6 +200,7 @@ class LlamaStage:
         gpu: str = "",
         exact: bool = True,
         precise: bool = False,
+        draft_head: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored, facts = open_folder(folder), read_facts(folder)
@@ -262,6 +264,8 @@ class LlamaStage:
         self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
         self.pairs = self._own_graphs and not precise
         self._products = AnswerProducts(self._matrices, self._backend, exact=self.deterministic)
+        copied = bool(gpu or repacked)
+        self.drafter = DraftHead(folder, layers, gpu=gpu, threads=threads, copied=copied) if draft_head else None
 
     @property
     def arith(self) -> str:
@@ -317,6 +321,8 @@ class LlamaStage:
     def use_threads(self, threads: int) -> None:
         with self._products.lock:
             self._backend.use_threads(threads)
+        if self.drafter is not None:
+            self.drafter.threads = threads
 
     def pair(self, message: Message) -> Message | None:
         """`worker.stage.PairingStage.pair`."""
@@ -356,7 +362,8 @@ class LlamaStage:
             raise
         for item in items:
             item.state.have = item.start + item.n
-        nothing: Array = np.empty((0, self.vocab_size if logits else self.hidden_size), np.float32)
+        width = self.vocab_size + self.hidden_size * bool(self.drafter) if logits else self.hidden_size
+        nothing: Array = np.empty((0, width), np.float32)
         return [parts[0] if len(parts) == 1 else np.concatenate([nothing, *parts]) for parts in found.values()]
 
     def _redo(self, layers: LayerRange, item: Item, *, logits: bool) -> None:
@@ -408,7 +415,7 @@ class LlamaStage:
         """Each item's emitted rows, or their logits at the model's end."""
         rows = np.concatenate([self._embedded(item.rows) for item in items])
         wanted = [row >= item.n - item.emit for item in items for row in range(item.n)]
-        out = self._through(layers, items, rows, wanted if logits else None)
+        out = self._through(layers, items, rows, wanted if logits else None, hidden=logits and bool(self.drafter))
         at = 0
         for item in items:
             part = out[at : at + (item.emit if logits else item.n)]
@@ -441,6 +448,8 @@ class LlamaStage:
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
         self._products.close()
+        if self.drafter is not None:
+            self.drafter.close()
         for segment in self._segments:
             segment.close()
         self._backend.close()

@@ -84,6 +84,8 @@ class WorkerOptions:
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
     gpu: str = ""  # its name in the engine's library; "": the CPU
     background: bool = False  # see `WorkerConfig`
+    draft_head_leaves: int = 0  # the same
+    warnings: tuple[str, ...] = ()  # to be shown with its own
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -113,6 +115,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         cuts=options.cuts,
         gpu=options.gpu,
         background=options.background,
+        draft_head_leaves=options.draft_head_leaves,
     )
 
 
@@ -298,7 +301,7 @@ class WorkerEngine(WorkerClient):
             generation=generation,
             layer_ms_1=loaded.layer_ms_1,
             layer_ms_64=loaded.layer_ms_64,
-            warnings=loaded.warnings,
+            warnings=(*options.warnings, *loaded.warnings),
             rewinds=loaded.rewinds,
             snapshot_bytes=loaded.snapshot_bytes,
             layout=loaded.layout,

@@ -168,6 +168,7 @@ class Vitals:
         self.busy = 0
         self.evicted = 0
         self.failed = 0
+        self.draft_warning = ""
 
     def begin(self) -> None:
         """A computation starts."""
@@ -194,6 +195,7 @@ class Vitals:
             kv_used_bytes=self.kv_used,
             kv_total_bytes=self.kv_total,
             tokens_per_s=self.tokens_per_s,
+            draft_warning=self.draft_warning,
             counters={
                 "runs": self.runs,
                 "rows": self.rows,

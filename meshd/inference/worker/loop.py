@@ -48,7 +48,7 @@ from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
-from meshd.inference.worker.stage import Array, Item, PairingStage, RowCodec, Sampler, Stage
+from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, RowCodec, Sampler, Stage
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId
@@ -81,6 +81,7 @@ class _Running:
     began: float | None = None
     emitted: list[Array] = field(default_factory=list)
     choices: list[Choice] = field(default_factory=list)
+    hidden: list[Array] = field(default_factory=list)  # of each choice, for a draft head
     compute_ms: float = 0.0
     batch: int = 1
 
@@ -126,6 +127,8 @@ class Loop:
         self._ends = stage.num_layers
         self._codec = codec
         self._sampler = sampler
+        self._drafter = cast(DraftingStage, stage).drafter if config.draft_head_leaves else None
+        self._drafter_leaves = config.draft_head_leaves
         self._batcher: Batcher[int] = Batcher(
             BatchLimits(
                 max_batch=config.max_batch,
@@ -176,6 +179,22 @@ class Loop:
     def expire(self) -> None:
         """Forget the sessions and cached prefixes whose time is over."""
         self._sessions.expire(self._clock(), {running.run.session for running in self._runs.values()})
+
+    def resize(self, kv_bytes: int) -> int:
+        """Change the budget, which pays for the draft head too. Returns the tokens that it holds."""
+        if (drafter := self._drafter) is not None:
+            rest_bytes = kv_bytes - drafter.size_bytes
+            if drafter.use(fits=rest_bytes > 0 and self._hold(rest_bytes) >= self._drafter_leaves):
+                kv_bytes = rest_bytes
+        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
+        tokens = self._hold(kv_bytes)
+        self._sessions.recharge()
+        self._trim_copies()
+        return tokens
+
+    def _hold(self, kv_bytes: int) -> int:
+        self._stage.resize_kv(kv_bytes)
+        return most_tokens(self._stage.state(self._stage.layers), kv_bytes)
 
     def work(self) -> None:
         """Compute one tick, and answer the calls that it completes."""
@@ -239,6 +258,7 @@ class Loop:
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._sessions.budget_bytes
         vitals.evicted = self._sessions.evicted
+        vitals.draft_warning = self._drafter.warning if self._drafter else ""
         vitals.generated(tokens)
 
     # --- what arrives -------------------------------------------------------------------------------------------------
@@ -350,16 +370,13 @@ class Loop:
         self._void_ahead()
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
         self._sampler.drop(session)
+        if self._drafter is not None:
+            self._drafter.drop(session)
         self._trim_copies()
         self._answers.reply(call.number)
 
     def _resize(self, call: WorkerCall) -> None:
-        kv_bytes = messages.ResizeKv.read_untrusted(call.message).kv_bytes
-        self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
-        self._stage.resize_kv(kv_bytes)
-        self._sessions.recharge()
-        self._trim_copies()
-        tokens = most_tokens(self._stage.state(self._stage.layers), kv_bytes)
+        tokens = self.resize(messages.ResizeKv.read_untrusted(call.message).kv_bytes)
         self._answers.reply(call.number, messages.Positions(tokens).message())
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
@@ -537,6 +554,9 @@ class Loop:
     def _put_out(self, running: _Running, output: Array, end: int) -> None:
         """``output`` are the rows before position ``end``."""
         run = running.run
+        if self._drafter is not None and run.sampling is not None:
+            running.hidden += list(output[:, self._stage.vocab_size :])
+            output = output[:, : self._stage.vocab_size]
         if run.sampling is not None or run.constraint is not None:
             running.choices += self._sampler.choices(run, output, end - len(output) + 1, running.choices)
         else:
@@ -545,10 +565,15 @@ class Loop:
     def _answer(self, number: int, running: _Running) -> None:
         rows = b"".join(map(self._codec.to_bytes, running.emitted))
         waited_ms = ((running.began or running.arrived) - running.arrived) * 1e3
-        ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch)
+        drafts: tuple[int, ...] = ()
+        draft_ms = 0.0
+        if self._drafter is not None and running.hidden:
+            drafts = self._drafter.guesses(running.run, running.choices, running.hidden)
+            draft_ms = self._drafter.guess_ms
+        ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch, drafts, draft_ms)
         self._vitals.runs += 1
         del self._runs[number]
-        self._drawn = running if running.run.n == len(running.choices) == 1 else None
+        self._drawn = running if running.run.n == len(running.choices) == 1 and not drafts else None
         self._answers.reply(number, ran.message())
 
     def _compute_stateless(self, call: WorkerCall) -> None:

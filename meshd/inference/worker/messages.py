@@ -42,6 +42,9 @@ class WorkerConfig(Packed, frozen=True):
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
     gpu: str = ""  # its name in the engine's library; "": the CPU
     background: bool = False  # it computes only on cores that other workers leave free
+    draft_head_leaves: int = (
+        0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
+    )
 
 
 class Loaded(Packed, frozen=True):
@@ -71,6 +74,11 @@ class Loaded(Packed, frozen=True):
 def no_copies(why: str) -> str:
     """The warning of a stage without a ``layout``."""
     return f"this model's state is not copied to replicas ({why}): after a death, its answers are computed again"
+
+
+def no_draft_head(why: str) -> str:
+    """The warning of a last stage whose model has one."""
+    return f"the model's draft head does not speed answers up: {why}"
 
 
 class LoadProgress(Packed, frozen=True):

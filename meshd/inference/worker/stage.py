@@ -146,6 +146,41 @@ class PairingStage(Protocol):
         ...
 
 
+class Drafter(Protocol):
+    """A model's own draft head. Its troubles never fail a run."""
+
+    @property
+    def size_bytes(self) -> int: ...
+    @property
+    def guess_ms(self) -> float:
+        """What a guess takes; 0 while it is not loaded."""
+        ...
+
+    @property
+    def warning(self) -> str:
+        """Why it does not speed answers up, or ""."""
+        ...
+
+    def use(self, *, fits: bool) -> bool:
+        """Load it or unload it. Returns whether it is loaded."""
+        ...
+
+    def guesses(self, run: Run, choices: Sequence[Choice], hidden: Sequence[Array]) -> tuple[int, ...]:
+        """Take note of a run's choices and the hidden state of each, and return `Ran.drafts`."""
+        ...
+
+    def drop(self, session: SessionId) -> None:
+        """Forget an ended session."""
+        ...
+
+
+class DraftingStage(Protocol):
+    """A last stage with a draft head. In its steps, each row of logits is followed by its hidden state."""
+
+    @property
+    def drafter(self) -> Drafter: ...
+
+
 class RowCodec(Protocol):
     """Converts between bytes and a stage's rows. The loop itself only counts, slices and copies rows."""
 

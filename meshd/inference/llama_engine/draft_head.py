@@ -1,0 +1,233 @@
+"""The model's own draft head (multi-token prediction, MTP) at the last stage: implements `worker.stage.Drafter`.
+
+The head is one more block. It takes a token and the hidden state from which that token was drawn. It gives the logits of the
+next token, and a hidden state for a further guess. Its KV cache holds only the end of the answer: a last stage does not know the
+prompt's ids, and this way nothing has to be copied or replayed after a failover.
+
+Nothing here touches the model's own results. Whatever goes wrong unloads the head, and `warning` says why. Single-threaded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+from msgspec import structs
+
+from meshd.errors import EngineFailed, MeshdError
+from meshd.inference.engine import MAX_DRAFTS, Choice, Run, Sampling
+from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.ggml import F16, Array
+from meshd.inference.llama_engine.library import Model, flash_attention, last_error
+from meshd.inference.llama_engine.slices import draft_head_slice
+from meshd.inference.worker.messages import no_draft_head
+from meshd.inference.worker.sampling import draw
+from meshd.inference.worker.suppression import suppressed_ids, without
+from meshd.models.gguf.architectures import attention_layers, cached_values
+from meshd.models.manifest import read_facts, read_manifest
+from meshd.vocabulary import MB, LayerRange, SessionId
+
+SESSIONS: Final = 8  # with more answers at once, no stage has time for guesses
+CELLS: Final = 1024  # of each session
+MOST_ROWS: Final = 32  # that wait while no guess is asked for
+_SINKS: Final = 4  # the first tokens draw much attention, so they stay (Xiao et al., 2023)
+_WINDOW: Final = CELLS - _SINKS - MOST_ROWS - MAX_DRAFTS
+_SLOWER: Final = 1.1  # a guess that had to wait for a core says little about the next
+_USELESS: Final = 0.1  # a share of right guesses, once there were `_JUDGED`
+_JUDGED: Final = 50
+
+_Row = tuple[int, Array]
+"""A token, and the hidden state from which it was drawn."""
+
+
+@dataclass(slots=True)
+class _Answer:
+    """The head's cache has the positions from ``first`` up to ``cached``, and the ``waiting`` rows follow them."""
+
+    sequence: int
+    first: int = 0
+    cached: int = 0
+    waiting: list[_Row] = field(default_factory=list)
+    guess: int | None = None  # of the token behind them
+
+    @property
+    def end(self) -> int:
+        return self.cached + len(self.waiting)
+
+    def add(self, position: int, row: _Row) -> None:
+        """The library allows no gap between positions, so after one the answer begins anew."""
+        if not self.first <= position <= self.end:
+            self.first = self.cached = position
+        self.cached = min(self.cached, position)
+        self.waiting[position - self.cached :] = [row]
+        if len(self.waiting) > MOST_ROWS:
+            del self.waiting[0]
+            self.first = self.cached = self.cached + 1
+
+
+class DraftHead:
+    """The head of the model in ``folder``, beside its last ``layers``. It is unloaded until `use`. ``copied``: those layers
+    have copies of their weights, so the head shares no memory with them."""
+
+    def __init__(self, folder: Path, layers: LayerRange, *, gpu: str, threads: int, copied: bool) -> None:
+        self._gpu, self.threads = gpu, threads
+        self.size_bytes = 0
+        self.guess_ms = 0.0
+        self._context: HeadContext | None = None
+        self._answers: dict[SessionId, _Answer] = {}  # the least recently used first
+        self._fault, self._fits = "", True
+        self._tried = self._right = 0
+        with self._failing():
+            self._slice, facts, spec = draft_head_slice(folder), read_facts(folder), read_manifest(folder).spec
+            shared = {"token_embd.weight"} if layers.start == 0 and not spec.tied else set()
+            shared |= set() if copied else {"token_embd.weight" if spec.tied else "output.weight"}
+            self.size_bytes = (
+                sum(part.size_bytes for part in self._slice.parts if part.name not in shared)
+                + 2 * SESSIONS * CELLS * cached_values(facts.values, attention_layers(facts.values)[-1:])
+                + 4 * (MOST_ROWS + SESSIONS) * spec.vocab_size
+            )
+            self._suppressed = suppressed_ids(folder, spec.vocab_size)
+
+    @property
+    def warning(self) -> str:
+        if self._fault:
+            return no_draft_head(f"it has failed ({self._fault})")
+        if not self._fits:
+            size_mb = -(-self.size_bytes // MB)
+            return no_draft_head(
+                f"it takes {size_mb} MB, and layers and context leave less of this node's --capacity-mb"
+            )
+        if self._tried >= _JUDGED and self._right < _USELESS * self._tried:
+            return no_draft_head(f"only {self._right} of its {self._tried} guesses were right")
+        return ""
+
+    def use(self, *, fits: bool) -> bool:
+        self._fits = fits
+        if not fits:
+            self.close()
+        elif self._context is None and not self._fault:
+            with self._failing():
+                self._context = context = HeadContext(Model(self._slice, gpu=self._gpu, draft_head=True))
+                for position in range(2):  # the first pass builds the graph
+                    began = time.perf_counter()
+                    context.run(0, position, [(0, np.ones(context.width, np.float32))], self.threads)
+                self.guess_ms = (time.perf_counter() - began) * 1e3
+        return self._context is not None
+
+    def guesses(self, run: Run, choices: Sequence[Choice], hidden: Sequence[Array]) -> tuple[int, ...]:
+        if self._context is None or run.targets:
+            return ()
+        right = next((i for i, guess in enumerate(run.window) if guess != choices[i].token), len(run.window))
+        answer, drawn = self._answer(run.session), choices[: right + 1]
+        if answer.guess is not None and answer.end == drawn[0].position:
+            self._tried, self._right = self._tried + 1, self._right + (answer.guess == drawn[0].token)
+        for choice, row in zip(drawn, hidden, strict=False):
+            answer.add(choice.position, (choice.token, row.copy()))
+        guesses: tuple[int, ...] = ()
+        if run.drafts:
+            with self._failing():
+                guesses = self._guess(self._context, answer, run, drawn)
+        answer.guess = guesses[0] if guesses else None
+        return guesses
+
+    def drop(self, session: SessionId) -> None:
+        self._answers.pop(session, None)
+
+    def close(self) -> None:
+        """Free the memory."""
+        if self._context is not None:
+            self._context.close()
+        self._context, self.guess_ms = None, 0.0
+        self._answers.clear()
+
+    @contextlib.contextmanager
+    def _failing(self) -> Iterator[None]:
+        """Turn any error into the head's end."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  # the layers serve without it
+            self._fault = error.message if isinstance(error, MeshdError) else f"{type(error).__name__}: {error}"
+            self.close()
+
+    def _answer(self, session: SessionId) -> _Answer:
+        if (answer := self._answers.pop(session, None)) is None:
+            if len(self._answers) == SESSIONS:
+                self.drop(next(iter(self._answers)))
+            answer = _Answer(min(set(range(SESSIONS)) - {each.sequence for each in self._answers.values()}))
+        self._answers[session] = answer
+        return answer
+
+    def _guess(self, context: HeadContext, answer: _Answer, run: Run, drawn: Sequence[Choice]) -> tuple[int, ...]:
+        began, position, rows = time.perf_counter(), answer.cached, answer.waiting
+        context.forget(answer.sequence, position if position > answer.first else 0)  # the rows of earlier guesses
+        if position - _WINDOW > answer.first + _SINKS:
+            context.forget(answer.sequence, answer.first + _SINKS, position - _WINDOW)
+        answer.cached, answer.waiting = answer.end, []
+        sampling = structs.replace(run.sampling or Sampling(), logprobs=None)
+        history = [*run.history, *(choice.token for choice in drawn)]
+        for _ in range(run.drafts):
+            logits, hidden = context.run(answer.sequence, position, rows, self.threads)
+            position += len(rows)
+            (guess,) = draw(without(logits, self._suppressed), position, sampling, history)
+            history.append(guess.token)
+            rows = [(guess.token, hidden)]
+        self.guess_ms = min((time.perf_counter() - began) * 1e3 / run.drafts, _SLOWER * self.guess_ms)
+        return tuple(history[-run.drafts :])
+
+
+class HeadContext:
+    """The library's context for a draft head. It closes ``model`` with itself. Raises MemoryError, EngineFailed."""
+
+    def __init__(self, model: Model) -> None:
+        self.width, self._vocabulary = model.width, model.vocabulary
+        options = lib.llama_context_default_params()
+        options.ctx_type = lib.LLAMA_CONTEXT_TYPE_MTP
+        options.n_ctx, options.n_batch, options.n_ubatch = SESSIONS * CELLS, MOST_ROWS, MOST_ROWS
+        options.n_seq_max = options.n_outputs_max = SESSIONS
+        options.kv_unified, options.flash_attn_type = False, flash_attention(F16, model.gpu_model)
+        with contextlib.ExitStack() as held:
+            held.callback(model.close)
+            self._handle = lib.llama_init_from_model(model.handle, options)
+            if not self._handle:
+                raise MemoryError(last_error())
+            held.callback(lib.llama_free, self._handle)
+            self._batch = lib.llama_batch_ext_init(self._handle)
+            held.callback(lib.llama_batch_ext_free, self._batch)
+            lib.llama_set_embeddings_nextn(self._handle, True, True)
+            self._held = held.pop_all()
+
+    def run(self, sequence: int, start: int, rows: Sequence[_Row], threads: int) -> tuple[Array, Array]:
+        """Append ``rows`` at position ``start``. Returns the last one's logits ``[1, vocab_size]`` and its hidden state."""
+        lib.llama_set_n_threads(self._handle, threads, threads)
+        if len(rows) > 1:  # apart, because some heads hand out the first row's results in place of the last one's
+            self._process(sequence, start, rows[:-1], output=False)
+        self._process(sequence, start + len(rows) - 1, rows[-1:], output=True)
+        logits = np.ctypeslib.as_array(lib.llama_get_logits_ith(self._handle, 0), (1, self._vocabulary))
+        hidden = np.ctypeslib.as_array(lib.llama_get_embeddings_nextn_ith(self._handle, 0), (self.width,))
+        return logits.copy(), hidden.copy()
+
+    def _process(self, sequence: int, start: int, rows: Sequence[_Row], *, output: bool) -> None:
+        batch = self._batch
+        lib.llama_batch_ext_clear(batch)
+        for position, (token, hidden) in enumerate(rows, start):
+            row = lib.llama_batch_ext_add_token(batch, sequence, token)
+            lib.llama_batch_ext_set_pos(batch, row, ctypes.c_int32(position))
+            state = lib.llama_embd(hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float)), 1, len(hidden))
+            lib.llama_batch_ext_set_embd_state(batch, row, state)
+            lib.llama_batch_ext_set_output_logits(batch, row, output)
+        if code := lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch):
+            raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows ({code}): {last_error()}")
+
+    def forget(self, sequence: int, start: int, end: int = -1) -> None:
+        """Free a sequence's cells from position ``start`` on, up to ``end`` if given."""
+        lib.llama_memory_seq_rm(lib.llama_get_memory(self._handle), sequence, start, end)
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._held.close()
