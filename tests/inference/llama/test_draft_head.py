@@ -149,7 +149,7 @@ def test_right_and_wrong_guesses_in_windows_and_in_flight_leave_every_choice_as_
                 request = GenerationRequest(tuple(IDS), 40, sampling=sampling)
                 guessed, plain = [await room.ask(replace(request, drafts=drafts)) for drafts in (True, False)]
                 assert guessed.choices == plain.choices
-                assert 5 < guessed.finished.report.accepted_tokens < guessed.finished.report.drafted_tokens
+                assert 5 < guessed.finished.timings.accepted_tokens < guessed.finished.timings.drafted_tokens
 
     trio.run(main)
 
