@@ -264,7 +264,10 @@ class Connection:
         self._due: float | None = None  # when a well-behaved client would have sent the rest
 
     def finish(self, end_by: float = math.inf) -> None:
-        """End after the running answer, which has until ``end_by`` (trio's clock); at once if there is none."""
+        """End after the running answer, which has until ``end_by`` (trio's clock); at once if there is none.
+
+        A client that has just connected may still send its request: unlike after an idle time, it would not try again.
+        """
         self._finishing, self._end_by = True, end_by
         if self._out is not None:
             self._out.close = True
@@ -272,7 +275,7 @@ class Connection:
             self._running.deadline = self._handler_ends()
         if self.idle_since is not None:
             self.idle_since = None
-            self._waiting.cancel()
+            self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _FIRST_S)
 
     def spare(self, now: float) -> bool:
         """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
@@ -316,7 +319,7 @@ class Connection:
     async def _exchange(self) -> bool:
         """One request and its answer; True if another may follow."""
         out = self._out = Outgoing(self._stream, self._h11, self._limits.write_s)
-        out.close, self._for_owner = self.crowded, False
+        out.close, self._for_owner = self.crowded or self._finishing, False
         try:
             event = await self._read_head()
             if event is None:
@@ -368,9 +371,9 @@ class Connection:
 
     async def _read_head(self) -> h11.Request | None:
         """The next request's head; None when there is none (the client closed, idled too long, or we are finishing)."""
-        if self._finishing and not self._h11.trailing_data[0]:
+        if self._finishing and not self._first and not self._h11.trailing_data[0]:
             return None
-        head_s = _CROWDED_HEADER_S if self.crowded else self._limits.header_s
+        head_s = _CROWDED_HEADER_S if self.crowded or (self._finishing and self._first) else self._limits.header_s
         self.idle_since = trio.current_time()
         begun = False
         wait_s = head_s if self._first else self._limits.idle_s

@@ -154,6 +154,8 @@ class HttpServer:
         place = self._place if crowded else None
         connection = Connection(stream, self._app, self._limits, self._bodies, self._slots, place=place)
         self._connections.add(connection)
+        if self._accepting.cancel_called:  # it was accepted just before the shutdown
+            connection.finish(self._everything.deadline - LAST_WORDS_S)
         try:
             await connection.run()
         except Exception:  # noqa: BLE001 - one connection must not end the server

@@ -543,6 +543,20 @@ def test_shutdown_lets_a_running_answer_finish_and_closes_idle_connections() -> 
     trio.run(main)
 
 
+def test_a_client_that_connected_just_before_a_shutdown_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshd.api.connection._FIRST_S", 10)
+
+    async def test(server: HttpServer, _app: Echo) -> None:
+        async with await connect(server) as stream:
+            while not server.waiting:
+                await trio.sleep(0)
+            server.shutdown(10)
+            await stream.send_all(get("/"))
+            assert b"200" in (await read_all(stream))[:20]
+
+    run(test)
+
+
 @pytest.mark.parametrize("path", ["/wait", "/events"])
 def test_shutdown_tells_whoever_it_waits_for_no_longer(path: str) -> None:
     async def main() -> bytes:
