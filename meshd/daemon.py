@@ -71,6 +71,8 @@ from meshd.upgrade import trial
 from meshd.upgrade.service import UpgradeService
 from meshd.upgrade.trial import BuildTrial
 from meshd.vocabulary import MB, NodeId
+from meshd.yielding.policy import OwnerNeed
+from meshd.yielding.service import YieldService
 
 TRIM_S: Final = 2.0
 
@@ -217,7 +219,8 @@ class Daemon:
         common = roster, log, self.network.links
         self.route_share = RouteShareService(roster, self.network.links, self.planner, enabled=config.route_share)
         instruments = self._instruments = Instruments()
-        memory = NodeMemory(config)
+        self.yielding = YieldService(log, self._computing)
+        memory = NodeMemory(config, wanted_back=lambda: OwnerNeed.MEMORY in self.yielding.needs)
         self.disk_cache = DiskCache(
             config.state / CACHE_FOLDER,
             config.cache_disk_mb * MB,
@@ -250,6 +253,7 @@ class Daemon:
             metrics=self._metrics,
             engines=self.engines,
             disk=self.disk_cache,
+            yielding=self.yielding,
         )
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
@@ -313,6 +317,9 @@ class Daemon:
         """Whether this run ends so that another build or installation can take over."""
         return self.invite_api.anew or self.upgrades.leave.is_set()
 
+    def _computing(self) -> bool:
+        return any(each.in_flight or each.running for host in self.hosts for each in (host.chain, host.embeddings))
+
     def _metrics(self) -> Response:
         from meshd.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped
 
@@ -351,6 +358,8 @@ class Daemon:
         nursery.start_soon(self.invites.run)
         nursery.start_soon(self.engines.run)
         nursery.start_soon(self.disk_cache.run)
+        if self.config.yield_:
+            nursery.start_soon(self.yielding.run)
         nursery.start_soon(notifier.run, self.node.summary)
         notifier.send(READY=1)  # HTTP is up; /readyz reports whether layers are served
         # Freeze code and tables so that the GC skips them. A full collection then takes 5 ms and can run five times as often.
@@ -412,7 +421,8 @@ class Daemon:
             # A new client finds another entry faster than this node could forward it.
             self.server.shutdown(patience_s)
             with trio.move_on_after(patience_s):
-                while self.app.in_flight or any(host.chain.running for host in self.hosts):
+                await trio.sleep(0.05)  # for connections that were accepted a moment ago
+                while self.server.connections or self.app.in_flight or any(host.chain.running for host in self.hosts):
                     await trio.sleep(0.05)
             await self.network.gossip.leave()
             await self.network.links.drain("leaving", grace_s=0.5)

@@ -388,6 +388,9 @@ class Health:
     battery_pct: int | None = None
     on_ac: bool | None = None
     temp_c: float | None = None
+    yielding: bool = (
+        False  # it steps back for its owner's programs. It is ``jammed`` then too, which every version heeds
+    )
     jammed: bool = False
     copies_behind: int = 0  # positions of its running sessions that their standbys lack
 

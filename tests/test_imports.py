@@ -35,6 +35,7 @@ PURE = [
         "embeddings.": "spread",
         "invites.": "messages exchange link table",
         "vision.": "messages cache",
+        "yielding.": "policy",
         "room_list.": "messages table",
         "client.": "entries answer",
         "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
@@ -69,6 +70,7 @@ DAEMON_MUST_NOT_LOAD = [
     "tarfile",
     "importlib.metadata",
     "difflib",
+    "jeepney",
 ]
 
 # package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
@@ -95,6 +97,7 @@ ALLOWED = {
     "sharing": {"links", "inference", "models"} | SEAMS,
     "vision": {"links", "inference", "models"} | SEAMS,
     "system": set(),
+    "yielding": SEAMS,
     "autostart": set(),
     "fleet": {"install", "identity", "inference", "models"},
     "upgrade": {"links", "identity", "inference", "install", "config"} | SEAMS,

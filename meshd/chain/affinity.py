@@ -6,7 +6,7 @@ from typing import Final
 
 from meshd.directory import Directory
 from meshd.routing.splits import USUAL_ANSWER_TOKENS, outgrown
-from meshd.vocabulary import Route
+from meshd.vocabulary import NodeId, Route
 
 BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
 
@@ -24,8 +24,12 @@ def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -
     return total_ms / 1000.0
 
 
+def _yielding(directory: Directory, route: Route) -> set[NodeId]:
+    return {hop.node_id for hop in route if (member := directory.get(hop.node_id)) and member.health.yielding}
+
+
 def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
     """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice."""
-    if outgrown(directory, warm, rows, max_tokens):
+    if outgrown(directory, warm, rows, max_tokens) or _yielding(directory, warm) - _yielding(directory, cold):
         return False
     return expected_s(directory, warm, rows - cached, max_tokens) <= expected_s(directory, cold, rows, max_tokens)

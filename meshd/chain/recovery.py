@@ -351,7 +351,9 @@ class ReplacementPolicy:
     def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:
         """Return a route without the ``draining`` nodes, or None."""
         found = self._reroute(route, draining, "drain", [draining | self._failures.avoid(now), draining], now)
-        return None if found.missing or not found.swaps else found
+        new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
+        # Otherwise two nodes that yield could pass an answer to and fro.
+        return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
 
     def _reroute(
         self, route: Route, bad: Set[NodeId], reason: str, tiers: Sequence[Set[NodeId]], now: float
@@ -482,7 +484,7 @@ class DirectoryReplicas:
             for node, part in self._standbys
             if layers.covers(part) and node not in avoid and (self.arith(node) == arith or not exact)
             for member in directory.replicas(part, self._digest)
-            if member.node_id == node and member.state is NodeStatus.ALIVE
+            if member.node_id == node and member.state is NodeStatus.ALIVE and not member.health.yielding
         ]
         if not hops:
             return None
@@ -538,10 +540,16 @@ class DirectoryReplicas:
         return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
-        """True for a node that is draining or was found to compute wrong results."""
+        """True for a node that is draining, was found to compute wrong results, or yields and can be spared."""
         member = self._directory().get(node)
         if member is None:
             return False
+        if member.health.yielding and (layers := member.advert.offer.layers) is not None:
+            others = (
+                each.advert.offer.layers for each in self._directory().holders(self._digest) if not each.last_resort
+            )
+            if not uncovered(list(filter(None, others)), layers):
+                return True
         return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
 
     def expected_s(self, route: Route, rows: int) -> float:

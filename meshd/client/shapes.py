@@ -46,6 +46,7 @@ class _Health(Struct):
     on_ac: bool | None
     battery_pct: _Number | None
     temp_c: _Number | None
+    yielding: bool = False
 
 
 class _Peer(Struct):
@@ -99,6 +100,7 @@ class _Hive(Struct):
     jammed: list[str]
     loading: list[_LoadingNode]
     not_admitted: list[_NotAdmitted]
+    yielding: list[str] = []
 
 
 class _Model(Struct):

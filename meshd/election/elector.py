@@ -11,6 +11,7 @@ A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move 
 
 Layers that make room for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
 so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
+Layers leave in the same way when the device's owner needs the memory, and stay away for as long as other nodes serve the model.
 """
 
 from __future__ import annotations
@@ -42,11 +43,13 @@ class Surroundings:
     """What one model's election must know of the others. The default is a room without any.
 
     ``spare_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
+    ``wanted_back``: the owner's programs need the memory.
     """
 
     layout: Layout = EMPTY
     spare_bytes: int = 0
     busy: bool = False
+    wanted_back: bool = False
 
 
 ALONE: Final = Surroundings()
@@ -168,6 +171,9 @@ class ViewHistory:
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
 _LOOK_S: Final = 0.1  # while it waits for memory, or for answers to end
+YIELD: Final = "yield"  # the ``why`` of layers that are given up for the owner's programs
+_YIELD_LOOK_S: Final = 1.0
+_YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over
 
 
 class ReplicaState(Enum):
@@ -335,6 +341,8 @@ class Elector:
         """Update the view. A join, leave or range change schedules an early decision."""
         if view.leaving & self._watch.present:  # probably a restart: it comes back to the same layers
             self._cool_at = max(self._cool_at, now + self._settings.restart_s)
+        if view.surroundings.wanted_back != self._around.wanted_back:
+            self.reconsider(now)
         self._around = view.surroundings
         if self._watch.see(view, now):
             soon = now + self._rng.uniform(0.1, 0.5)
@@ -400,6 +408,8 @@ class Elector:
         if task is None or task.phase != "dropping" or layers != self.held:
             return []
         self.held = self._loaded = None
+        if task.why == YIELD:
+            self._resume = layers
         return self._give_up(now, 0.0) if task.release else self._load(task, beside=False, now=now)
 
     def lost(self, layers: LayerRange, now: float) -> list[Effect]:
@@ -454,6 +464,10 @@ class Elector:
         self._consider_at = now + self._settings.move_every_s * self._rng.uniform(0.75, 1.25)
         if self._watch.mine is None:
             return []
+        if self._around.wanted_back:
+            self._consider_at = now + _YIELD_LOOK_S
+        if self._can_be_spared(now):
+            return self._yield(now)
         if self.held is None:
             self.decision = self._free_choice(now)
             return self._claim(self.decision.layers, self.decision.why, None, now) if self.decision.layers else []
@@ -464,6 +478,20 @@ class Elector:
             self._task = _Task(self.held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
             return []
         return self._consider_move(now)
+
+    def _can_be_spared(self, now: float) -> bool:
+        """Whether the owner needs the memory, and the model answers without this node. A mere suspicion brings no layers back."""
+        if not self._around.wanted_back or (self.held and self._grants.forbids((self.held,), now)):
+            return False
+        others = self._watch.replicas().values() if self.held else self._watch.served()
+        return 0 not in counts(others, self._sizes.num_layers)
+
+    def _yield(self, now: float) -> list[Effect]:
+        self.decision = Decision(self.held, "stay" if self.held else YIELD)
+        if self.held is None:
+            return []
+        self._task = _Task(self.held, YIELD, began=now, due=now, release=True, renew_at=NEVER)
+        return self._ask(self._task, (self.held,), now)
 
     def _consider_move(self, now: float) -> list[Effect]:
         if (mover := self._mover(now)) is None:
@@ -727,9 +755,15 @@ class Elector:
 
     def _drain(self, task: _Task, now: float) -> list[Effect]:
         """Drop the layers once they are quiet, or keep them if they are wanted again."""
-        if self._watch.mine is not None and (not self.shares or self._seat(None, now).layers == self.held):
+        if task.why == YIELD:
+            if not self._can_be_spared(now):
+                return self._give_up(now, _YIELD_LOOK_S)
+            if self._around.busy and now - task.began < _YIELD_DRAIN_S:
+                task.due = now + _LOOK_S
+                return []
+        elif self._watch.mine is not None and (not self.shares or self._seat(None, now).layers == self.held):
             return self._give_up(now, self._settings.move_every_s)
-        if self._around.busy:
+        elif self._around.busy:
             task.began = now
         if now - task.began < self._settings.quiet_s * (0.5 if self._hurries() else 1.0):
             task.due = now + _LOOK_S

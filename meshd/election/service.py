@@ -19,6 +19,7 @@ from meshd.election.capacity import uncut_note
 from meshd.election.claims import Claim
 from meshd.election.elector import (
     ALONE,
+    YIELD,
     AnswerHold,
     AskHold,
     Drop,
@@ -48,7 +49,9 @@ _RESIDENCY_WORDS: Final = {
     "room": "there is room",
     "expired": "its keep-alive is over",
     "evicted": "to make room",
+    YIELD: "other programs need the memory",
 }
+GAVE_MEMORY_BACK: Final = "it has unloaded its layers, because other programs need the memory and other nodes have them"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,8 @@ class ElectionService:
     def reason(self) -> str:
         """Why this node holds no layers, or an empty string."""
         decision = self.elector.decision
+        if decision.why == YIELD:
+            return GAVE_MEMORY_BACK
         if decision.why == "small":
             need_mb = smallest_layer_mb(self._spec, self._settings)
             name = self._spec.name
@@ -206,8 +211,8 @@ class ElectionService:
                     self._supervisor.load(layers)
                 case Drop(layers, for_good):
                     if for_good:
-                        expired = self.elector.demand is Demand.EXPIRED
-                        self._log_residency("unload", layers, "expired" if expired else "evicted")
+                        cause = "expired" if self.elector.demand is Demand.EXPIRED else "evicted"
+                        self._log_residency("unload", layers, YIELD if self._surroundings().wanted_back else cause)
                     self._log.emit(
                         "stage", text=f"drops layers {layers}", model=self._spec.name, layers=layers.json(), why="drop"
                     )

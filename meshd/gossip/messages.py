@@ -416,7 +416,7 @@ def read_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
 # A newer version may append entries; missing ones take Health's defaults.
 
 WHO_BYTES: Final = 6
-_AC_KNOWN, _ON_AC, _JAMMED = 1, 2, 4
+_AC_KNOWN, _ON_AC, _JAMMED, _YIELDING = 1, 2, 4, 8
 
 
 class _Health(Struct, array_like=True):
@@ -482,7 +482,7 @@ def body(health: Health) -> bytes:
         _count(health.kv_used_mb),
         _count(health.kv_total_mb),
         -1 if health.battery_pct is None else max(0, min(100, health.battery_pct)),
-        flags | (_JAMMED if health.jammed else 0),
+        flags | (_JAMMED if health.jammed else 0) | (_YIELDING if health.yielding else 0),
         -1000 if health.temp_c is None else round(max(-99.0, min(200.0, health.temp_c))),
         *(getattr(health, name) for name in _APPENDED),
     )
@@ -505,6 +505,7 @@ def health_untrusted(entries: list[Any]) -> HealthRecord:
         "battery_pct": int(read.battery_pct) if read.battery_pct >= 0 else None,
         "on_ac": bool(flags & _ON_AC) if flags & _AC_KNOWN else None,
         "temp_c": read.temp_c if read.temp_c > -1000 else None,
+        "yielding": bool(flags & _YIELDING),
         "jammed": bool(flags & _JAMMED),
     }
     if appended := entries[_FIXED : _FIXED + len(_APPENDED)]:

@@ -37,9 +37,13 @@ LOOK_S: Final = 0.25
 
 
 class NodeMemory:
-    """The replicas of this node, and what each may take. Models on different devices share the smallest capacity."""
+    """The replicas of this node, and what each may take. Models on different devices share the smallest capacity.
 
-    def __init__(self, config: Config) -> None:
+    ``wanted_back`` says whether the owner's programs need the memory.
+    """
+
+    def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
+        self.wanted_back = wanted_back
         self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
         self._replicas: list[Replica] = []
         self._lent_bytes = 0
@@ -222,7 +226,9 @@ class Replica:
             supervisor=self.supervisor,
             remember=partial(write_last_range, config.state, spec.digest),
             worker_bytes=self.footprint.worker_bytes,
-            surroundings=lambda: Surroundings(self._layout, self._memory.spare_bytes(self), self._busy()),
+            surroundings=lambda: Surroundings(
+                self._layout, self._memory.spare_bytes(self), self._busy(), self._memory.wanted_back()
+            ),
         )
         self.election.changed.subscribe(self._show)
         try:

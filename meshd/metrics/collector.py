@@ -99,8 +99,11 @@ class RoomCollector(Collector):
         )
         yield _gauge("meshd_memory_available_bytes", "Memory this device has free.", health.ram_free_mb * MB)
         yield _gauge(
-            "meshd_node_jammed", "1 while this device is too busy, hot, full or empty to be given work.", health.jammed
+            "meshd_node_jammed",
+            "1 while this device is too busy, hot, full or empty to be given work.",
+            health.jammed and not health.yielding,
         )
+        yield _gauge("meshd_node_yielding", "1 while this node steps back for other programs.", health.yielding)
         yield _gauge("meshd_warnings", "Warnings on /status.", len(facts.warnings))
         if health.battery_pct is not None:
             yield _gauge("meshd_battery_ratio", "Charge of the battery, 0 to 1.", health.battery_pct / 100)

@@ -99,7 +99,7 @@ class HealthSampler:
     def _take(self, health: Health, lag_s: float) -> None:
         if self._fill is not None:
             health = self._fill(health)
-        self._told(replace(health, jammed=self._detector.judge(health, lag_s)))
+        self._told(replace(health, jammed=self._detector.judge(health, lag_s) or health.yielding))
 
 
 def sample() -> Health:
@@ -128,11 +128,11 @@ _SAMPLES: Final = 2
 
 
 class Draining:
-    """The drain state, set by an operator or a low battery. ``below_pct`` 0 disables the battery rule. Pure."""
+    """The drain state, set by an operator, a low battery or ``sleeping``. ``below_pct`` 0 disables the battery rule. Pure."""
 
     def __init__(self, below_pct: int) -> None:
         self._below_pct = below_pct
-        self._ordered = False
+        self._ordered = self.sleeping = False
         self._battery = ""
         self._low = False
         self._against = 0  # consecutive samples that contradict `_low`
@@ -140,7 +140,7 @@ class Draining:
     @property
     def reason(self) -> str:
         """Why it drains; "" while it does not."""
-        return "told to" if self._ordered else self._battery
+        return "told to" if self._ordered else "the device is going to sleep" if self.sleeping else self._battery
 
     def order(self) -> None:
         """Drain at an operator's request."""

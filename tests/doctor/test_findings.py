@@ -155,6 +155,12 @@ CASES: list[tuple[str, Callable[[], list[Finding]], str, tuple[str, ...]]] = [
     ),
     ("slow_hop", lambda: findings(changed(1, layer_ms=5.0)), "--layers 15..18", ("n2",)),
     ("slow_hop", lambda: findings(changed(1, rtt_ms=400.0)), "ping -c 20 10.0.0.2", ("n2",)),
+    (
+        "yielding_node",
+        lambda: findings(changed(1, {"jammed": True, "yielding": True})),
+        "meshd status --url http://10.0.0.2:8090",
+        ("n2",),
+    ),
     ("jammed_node", lambda: findings(changed(1, {"jammed": True})), "meshd status --url http://10.0.0.2:8090", ("n2",)),
     (
         "wrong_clock",

@@ -126,6 +126,7 @@ healths = st.builds(
     battery_pct=st.none() | st.integers(0, 100),
     on_ac=st.none() | st.booleans(),
     temp_c=st.none() | st.integers(-40, 120).map(float),
+    yielding=st.booleans(),
     jammed=st.booleans(),
 )
 

@@ -1,13 +1,16 @@
 """Sleep and staying awake, against a mock of logind on a private bus."""
 
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
 import trio
 
+from meshd.cli.local_room import LocalRoom
 from meshd.yielding import service
 from meshd.yielding.logind import Logind
+from tests import rooms
 from tests.gossip.beacons.stations import quickly
 from tests.gossip.beacons.test_ble import bus  # noqa: F401 - a fixture
 from tests.yielding import logind
@@ -79,3 +82,24 @@ async def test_a_missing_bus_is_a_warning(nursery, monkeypatch, tmp_path):
     node = started(nursery, monkeypatch, [])
     await until(lambda: node.warnings)
     assert node.warnings[0].startswith("this node cannot hand over before the device sleeps: there is no system D-Bus")
+
+
+@pytest.mark.daemon
+def test_a_laptop_hands_its_answer_over_before_it_sleeps(address):
+    with logind.running(address) as mock, LocalRoom(rooms.MODEL, common=rooms.FLAGS) as room:
+        room.add("desk")
+        room.add("laptop", "--yield")
+        room.wait(replicas=2)
+        with room.client("desk") as desk, room.client("laptop") as laptop:
+            body = {"prompt": rooms.PROMPT, "max_tokens": 200, "route": ["laptop"], "drafts": False}
+            with ThreadPoolExecutor() as pool:
+                asked = pool.submit(desk.post, "/chain", body)
+                rooms.until(lambda: {*mock.held()} == {DELAY, AWAKE}, "it computes")
+                mock.prepare_for_sleep(True)
+                rooms.until(lambda: DELAY not in mock.held(), "it lets the device sleep")
+                assert laptop.get("/status")["reason"] == "the device is going to sleep"
+                answer = asked.result()
+            assert answer["tokens"] == rooms.expected(rooms.PROMPT, 200)
+            assert [(each["to"], each["reason"]) for each in answer["recoveries"]] == [("desk", "drain")]
+            mock.prepare_for_sleep(False)
+            rooms.until(lambda: laptop.get("/status")["state"] == "ready", "it is back")

@@ -126,7 +126,7 @@ function nodeFacts(peer) {
     ["Copies", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
     [
       "Load",
-      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.jammed ? ", jammed" : ""}`,
+      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", stepping back for its owner" : health.jammed ? ", jammed" : ""}`,
     ],
     [
       "Power",

@@ -73,6 +73,7 @@ function caption(device, hop) {
   if (device.loading) return pick(LOADS, device.loading.stage, `${device.loading.stage}, ${percent(device.loading.progress)}`);
   if (hop && answer.running) return "answering";
   if (device.one_way) return "one-way link";
+  if (health.yielding) return "owner first";
   if (health.jammed) return "too busy";
   if (health.temp_c >= 85) return `hot, ${Math.round(health.temp_c)} °C`;
   if (health.on_ac === false) return `battery ${health.battery_pct ?? "?"} %`;
