@@ -52,6 +52,8 @@ class NodeFacts:
     expires_s: float = math.inf  # until the model's keep-alive is over
     pull: tuple[str, float] | None = None  # the stage and progress of a pull from the model's source
     partner: NodeId | None = None  # in tensor parallelism
+    yields: bool = False  # --yield
+    yield_reason: str = ""  # why it steps back now
     # For a digest on the room's list: why nodes take no part in it, by their names. None for other digests.
     left_out: Callable[[str], Mapping[str, str] | None] = field(default=lambda _digest: None, compare=False)
 

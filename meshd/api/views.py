@@ -214,7 +214,8 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
         "min_replicas": hive.min_replicas,
         "status": hive.status,
         "idle": hive.idle,
-        "jammed": [name(member) for member in serving if member.health.jammed],
+        "jammed": [name(member) for member in serving if member.health.jammed and not member.health.yielding],
+        "yielding": [name(member) for member in serving if member.health.yielding],
         "loading": [
             {
                 "name": name(member),
@@ -458,6 +459,8 @@ def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
         "draft": facts.draft,
         "offline": facts.offline,
         "partner": facts.partner and directory.label(facts.partner),
+        "yield": facts.yields,
+        "yield_reason": facts.yield_reason,
         "warnings": list(facts.warnings),
         "counters": {
             **dict.fromkeys(

@@ -21,6 +21,7 @@ from meshd.chain.request import Chain
 from meshd.config import Config
 from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Directory, Roster
+from meshd.election.service import GAVE_MEMORY_BACK
 from meshd.eventlog import EventLog
 from meshd.gossip.messages import offers_that_fit
 from meshd.hosting.engine_supply import EngineSupply
@@ -37,6 +38,7 @@ from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
 from meshd.routing.planner import Planner
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
+from meshd.yielding.service import YieldService
 
 
 class ModelView:
@@ -90,6 +92,7 @@ class ThisNode:
         metrics: Callable[[], Response],
         engines: EngineSupply,
         disk: DiskCache,
+        yielding: YieldService,
     ) -> None:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
@@ -97,6 +100,8 @@ class ThisNode:
         self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory)
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
+        self._yielding = yielding
+        yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
         self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
         self._clones = CloneWatch(log)
@@ -177,6 +182,7 @@ class ThisNode:
                 *(warning for each in hosts for warning in (*each.serving.integrity.warnings, *each.drafts.warnings)),
                 *self._supply.warnings,
                 *self._disk.warnings,
+                *self._yielding.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,
                 *self._clones.warnings,
@@ -186,6 +192,8 @@ class ThisNode:
             expires_s=self.residency.left_s(host),
             pull=host.serving.pull,
             partner=host.pairing.partner,
+            yields=bool(self._config.yield_),
+            yield_reason=self._yielding.reason,
             left_out=self.left_out,
         )
 
@@ -202,7 +210,7 @@ class ThisNode:
             draining=self.draining.reason or ("being unloaded" if host.closing else ""),
             named=host.config.model is not None,
             found=host.served.local is not None,
-            pinned=host.config.layers is not None or (self.residency.shares and not why),
+            pinned=(host.config.layers is not None and why != GAVE_MEMORY_BACK) or (self.residency.shares and not why),
             why=why,
         )
 
@@ -233,8 +241,19 @@ class ThisNode:
         await self._network.join_check.run()
         self._advertise()  # a node that has found no model by now is an entry
 
+    def _with_yield(self, health: Health) -> Health:
+        return replace(health, yielding=bool(self._yielding.needs), jammed=bool(self._yielding.needs))
+
+    def _on_yield(self) -> None:
+        if self.draining.sleeping != self._yielding.sleeping:
+            self.draining.sleeping = self._yielding.sleeping
+            self.events.emit("drain", reason=self.draining.reason)
+        self._roster.health = self._with_yield(self._roster.health)
+        self._network.gossip.set_health(self._roster.health)
+        self._advertise()
+
     def _on_health(self, app: App, sampled: Health) -> Health:
-        self._roster.health = with_work(self._with_copies(sampled), self._engines(), app.in_flight)
+        self._roster.health = with_work(self._with_yield(self._with_copies(sampled)), self._engines(), app.in_flight)
         if self.draining.sample(sampled):
             self.events.emit("drain", reason=self.draining.reason)
             self._advertise()
