@@ -27,7 +27,7 @@ from benchmarks._smollm2_gguf import smollm2_file
 from meshd.cli.local_room import LocalRoom
 from meshd.client import Client
 
-ASKED = {"prompt": "Once upon a time", "max_tokens": 300, "ignore_eos": True, "drafts": False}
+ASKED = {"prompt": "1, 2, 3, 4, 5, 6, 7, 8,", "max_tokens": 300, "temperature": 0, "drafts": False}
 SECONDS = 7
 BUSY = f"""
 import time

@@ -224,6 +224,7 @@ class StageLoader:
                 prefix_bytes=prefix_bytes,
                 prefix_ttl_s=self._config.prefix_cache_ttl,
                 gpu=placement.gpu,
+                yields=bool(self._config.yield_),
                 cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
                 draft_head_leaves=draft_head_leaves,
                 warnings=warnings,

@@ -84,6 +84,7 @@ class WorkerOptions:
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
     gpu: str = ""  # its name in the engine's library; "": the CPU
     background: bool = False  # see `WorkerConfig`
+    yields: bool = False  # as well
     draft_head_leaves: int = 0  # the same
     warnings: tuple[str, ...] = ()  # to be shown with its own
 
@@ -115,6 +116,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         cuts=options.cuts,
         gpu=options.gpu,
         background=options.background,
+        yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
     )
 

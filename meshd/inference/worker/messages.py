@@ -42,6 +42,7 @@ class WorkerConfig(Packed, frozen=True):
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
     gpu: str = ""  # its name in the engine's library; "": the CPU
     background: bool = False  # it computes only on cores that other workers leave free
+    yields: bool = False  # the owner's programs come first
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
     )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -30,6 +31,7 @@ Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messa
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
+_YIELDING_NICE = 12  # leaves it 6 % beside a busy program; at 19, a long step would look like a hang
 _BACKGROUND_NICE = 19
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
@@ -54,7 +56,7 @@ def serve(arguments: list[str], load: Load) -> int:
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
-        system.lower_priority(_BACKGROUND_NICE if config.background else _NICE)
+        _lower_priority(config)
         link.reply(call.number, loaded.message())
         threads = first.threads
         while True:  # until the daemon is gone
@@ -69,6 +71,17 @@ def _prepare() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE)
+
+
+def _lower_priority(config: messages.WorkerConfig) -> None:
+    """It stays low while the owner is away too: only root could raise it again, and on an idle device it costs nothing."""
+    nice = _BACKGROUND_NICE if config.background else _YIELDING_NICE if config.yields else _NICE
+    system.lower_priority(nice)
+    if config.yields:
+        try:
+            system.lower_session_priority(nice)
+        except OSError as error:
+            sys.stderr.write(f"the engine keeps its priority beside the programs of other sessions: {error}\n")
 
 
 def _first_call(link: WorkerLink) -> WorkerCall:
