@@ -107,6 +107,6 @@ def _block(file: Gguf, model: Metadata, width: int) -> dict[str, GgufTensor]:
     if (joining := block.get("nextn.eh_proj.weight")) is None or joining.shape != (width, 2 * width):
         raise ModelRefused("it has no draft head for a model of this size")
     for tensor in block.values():
-        if tensor.kind not in (GGUF if len(tensor.shape) > 1 else ("F32",)):
+        if tensor.kind not in (("F32",) if tensor.name.endswith(("norm.weight", ".bias")) else GGUF):
             raise ModelRefused(f"{tensor.name} has the type {tensor.kind}")
     return block
