@@ -18,7 +18,7 @@ from itertools import dropwhile
 import trio
 
 from meshd.api import chain_api, sse, tensors, tokens, views
-from meshd.api.assets import assets
+from meshd.api.assets import asset, assets
 from meshd.api.body import EntryModel, announced, not_ready, owner, read_keep_alive, sees
 from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
@@ -505,7 +505,7 @@ class App:
     # --- the room -----------------------------------------------------------------------------------------------------
 
     async def _asset(self, request: Request, _writer: Writer) -> Response:
-        return self._assets[request.path]
+        return await asset(self._assets[request.path])
 
     async def _healthz(self, _request: Request, _writer: Writer) -> Response:
         # The date lets `meshd doctor` find clocks that are wrong.

@@ -1,15 +1,17 @@
-"""The dashboard's static files, read once. They contain no room data, so they need no key.
+"""The dashboard's static files. They contain no room data, so they need no key.
 
 The Content Security Policy allows only the page's own scripts and connections to this node. All data is inserted as text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import trio
+
 from meshd.api.message import Response
+from meshd.errors import NotFound
 
 PREFIX: Final = "/dashboard/"
 _TYPES: Final = {
@@ -35,16 +37,19 @@ _POLICY: Final = "; ".join(
 )
 
 
-def assets() -> dict[str, Response]:
-    """Path -> answer, ``/`` being the page."""
-    found = dict(_folder(Path(__file__).with_name("dashboard"), PREFIX))
+def assets() -> dict[str, Path]:
+    """URL path -> file, ``/`` being the page."""
+    folder = Path(__file__).with_name("dashboard")
+    files = sorted(file for file in folder.rglob("*") if file.suffix[1:] in _TYPES)
+    found = {PREFIX + file.relative_to(folder).as_posix(): file for file in files}
     return {"/": found.pop(f"{PREFIX}index.html"), **found}
 
 
-def _folder(folder: Path, prefix: str) -> Iterator[tuple[str, Response]]:
-    for file in sorted(folder.iterdir(), key=lambda file: file.name):
-        if file.is_dir():
-            yield from _folder(file, f"{prefix}{file.name}/")
-        elif kind := _TYPES.get(file.name.rpartition(".")[2]):
-            headers = (("Content-Type", kind), ("Content-Security-Policy", _POLICY), ("Cache-Control", "no-cache"))
-            yield prefix + file.name, Response(200, file.read_bytes(), headers)
+async def asset(file: Path) -> Response:
+    """Read a file for each request, so that the daemon keeps none in memory. Raises NotFound."""
+    try:
+        body = await trio.to_thread.run_sync(file.read_bytes)
+    except OSError as error:
+        raise NotFound(f"{file.name} cannot be read: {error.strerror}; try `meshd restart`") from None
+    headers = ("Content-Security-Policy", _POLICY), ("Cache-Control", "no-cache")
+    return Response(200, body, (("Content-Type", _TYPES[file.suffix[1:]]), *headers))

@@ -178,6 +178,8 @@ def _resume(drained: Sequence[Document]) -> tuple[str, str, tuple[str, ...]]:
 
 
 def _single(documents: Documents) -> Iterator[Finding]:
+    if arriving(documents.hive):  # the layers are not shared out yet
+        return
     for each in hangs_on(documents):
         if not absent({"missing": each["layers"], "loading": documents.hive.get("loading", ())}):
             continue  # a replica is on its way

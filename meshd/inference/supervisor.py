@@ -18,6 +18,7 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.inference.engine import Engine, EngineHealth, Ran, Run
+from meshd.inference.load_progress import overall
 from meshd.vocabulary import LayerRange, Loading
 
 FIRST_PAUSE_S: Final = 0.5
@@ -25,8 +26,6 @@ LAST_PAUSE_S: Final = 30.0
 STEADY_S: Final = 60.0
 WATCH_S: Final = 0.1
 HANGS_S: Final = 120.0
-_SPANS: Final = {"fetching": (0.0, 0.4), "checking": (0.4, 0.7), "loading": (0.7, 0.95), "proving": (0.95, 1.0)}
-"""Each stage's part of a whole load. The room gives up on a claim whose progress stops rising."""
 
 HandOver = Callable[[Engine, Engine | None], Awaitable[None]]
 """Saves the sessions of an engine that is about to be dropped. The second engine, if any, takes its place."""
@@ -266,8 +265,8 @@ class EngineSupervisor:
         if self._wanted is not None:
             self._loading = Loading(self._wanted, stage, round(min(max(share, 0.0), 1.0), 2))
             self._show()
-            start, end = _SPANS[stage] if share else (0.0, 0.0)  # a load is "loading" before it knows what it lacks
-            self._reports.progressed(max(start + (end - start) * self._loading.progress, 0.001))
+            # The room gives up on a claim whose progress stops rising.
+            self._reports.progressed(max(overall(self._loading), 0.001))
 
     def _show(self) -> None:
         held = self._as_held()

@@ -161,10 +161,10 @@ def test_the_dashboard_asks_nobody_else_and_writes_no_markup() -> None:
                 "insertAdjacentHTML",
                 "document.write",
                 "eval(",
-                "Function(",
                 "DOMParser",
             ):
                 assert way not in text, (name, way)
+            assert not re.search(r"\bFunction\(", text), name  # the constructor; a parser has `parseFunction(`
     page = shipped()["index.html"]
     assert not re.search(r"\son[a-z]+=|javascript:|\sstyle=|<style|<script(?! type=\"module\" src=\"/dashboard/)", page)
 

@@ -31,7 +31,7 @@ def test_a_search_says_what_fits_and_a_model_that_does_not_is_added_only_on_requ
         shows(page, "#model-hits", "Fits 2 devices together")
         page.type("#model-words", "qwen3")
         page.press("Enter")
-        shows(page, "#model-note", "the hub was not searched: the setting offline forbids it")
+        shows(page, "#model-warning", "The hub was not searched: the setting offline forbids it")
         assert "smollm2" not in page.text("#model-hits")
         assert page.text("#model-hits li:has([aria-label='Add qwen3-4b']) .pill") == "Needs one more device"
         confirming(page, agree=False)

@@ -50,6 +50,7 @@ def test_a_model_for_two_devices_is_added_reads_a_pdf_and_is_removed(browser, tm
     with LocalRoom("", common=("--preset", "test", "--offline")) as room:
         for name, capacity in (("n1", "300"), ("n2", "300"), ("n3", "5")):
             room.add(name, "--capacity-mb", capacity)
+        until(lambda: '"join"' in room.nodes["n1"].log.read_text(), "they have met")
         page = browser.page(room.nodes["n1"].url)
         shows(page, "#room-words", "3 devices")
         room_is(page, "empty")
@@ -87,6 +88,7 @@ def test_a_model_for_two_devices_is_added_reads_a_pdf_and_is_removed(browser, tm
         page.activate("[aria-label='Remove hash:30']")
         room_is(page, "empty")
         page.until("!document.querySelector('#model-list li')")
+        shows(page, "#model-note", "The room has 484 MB")
         page.close()
 
 

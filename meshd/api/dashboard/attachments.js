@@ -113,7 +113,8 @@ function show(items) {
     if (url) return el("li", {}, thumbnail(url, pictures.indexOf(each)), remove);
     const shorter = beginning && button(`Attach ${beginning.kept}`, () => swap(each, beginning));
     const words = label({ name, note: error ? prose(error) : each.note });
-    return el("li", { class: error ? "sheet refused" : "sheet" }, words, shorter || null, remove);
+    if (shorter) words.at(-1).append(shorter);
+    return el("li", { class: error ? "sheet refused" : "sheet" }, words, remove);
   };
   $("chat-tray").replaceChildren(...items.map(item));
   $("chat-tray").hidden = !items.length;

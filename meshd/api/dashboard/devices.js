@@ -46,7 +46,7 @@ function draw() {
 function fill(item, device) {
   const [heading, facts, actions] = item.children;
   const state = stateOf(device);
-  const words = pick(STATES, state, state === "loading" ? "loading" : "online");
+  const words = pick({ ...STATES, yielding: "steps back for its owner", loading: "loading" }, state, "online");
   item.dataset.state = state;
   patch(heading, [
     el("span", { class: "orb" }, icon(symbolOf(device))),

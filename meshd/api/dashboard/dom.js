@@ -67,6 +67,8 @@ export const prose = (text) =>
     .split(/`([^`]+)`/)
     .map((part, index) => (index % 2 ? el("code", {}, part) : part));
 
+export const sentence = (words) => `${words[0].toUpperCase()}${words.slice(1).replace(/\.$/, "")}.`;
+
 // One of the symbols in index.html.
 export const icon = (name) => svg("svg", { class: "icon", "aria-hidden": "true" }, svg("use", { href: `#i-${name}` }));
 

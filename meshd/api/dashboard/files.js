@@ -1,6 +1,6 @@
 // Reads a document for the chat: a text file here, a PDF at the node. Returns {name, text, note}, or throws Unreadable.
 
-import { count } from "./dom.js";
+import { count, sentence } from "./dom.js";
 import { ApiError, post } from "./http.js";
 
 const MAX_BYTES = 20 * 2 ** 20;
@@ -71,7 +71,7 @@ async function readPdf(file, most) {
     return { text: pages.filter(Boolean).join("\n\n"), notes, share: pages.length / total_pages };
   } catch (error) {
     if (!(error instanceof ApiError)) throw new Unreadable("The node does not answer. Try again.");
-    throw new Unreadable(`${error.message[0].toUpperCase()}${error.message.slice(1)}.`);
+    throw new Unreadable(sentence(error.message));
   }
 }
 

@@ -1,6 +1,6 @@
 // The Models dialog: the room's models with their state, and a search for others that says whether they fit.
 
-import { $, count, el, keyed, mb, patch, percent, pick, prose, say } from "./dom.js";
+import { $, count, el, keyed, mb, patch, percent, pick, prose, say, sentence } from "./dom.js";
 import { post } from "./http.js";
 import { failure, isAdmin, onlyLooking } from "./rights.js";
 import { shownName, stageLabel } from "./room.js";
@@ -39,8 +39,12 @@ export async function openModels() {
 }
 
 export function showModels(current) {
+  const memory = (each) => String(each?.devices.map((device) => [device.state, device.capacity_mb]));
+  const refit = memory(view) !== memory(current);
   view = current;
-  if ($("models").open) draw();
+  if (!$("models").open) return;
+  draw();
+  if (refit && admin) search(HUB_AFTER_MS);
 }
 
 function draw() {
@@ -143,8 +147,8 @@ function showHits({ models, room_mb, warning }, words, more) {
   if (/^\S+[/:]\S+$/.test(words) && !found.some(({ name }) => name === words))
     found.push({ name: words, source: "By this name", size_mb: null, devices: null, capabilities: ["completion"] });
   const state = more ? "Searching Hugging Face …" : found.length ? "" : "No model matches. Try fewer words.";
-  const note = `The room has ${mb(room_mb)} for models. ${state}${warning && ` But ${warning}.`}`;
-  $("model-note").replaceChildren(...prose(note));
+  say($("model-note"), `The room has ${mb(room_mb)} for models. ${state}`);
+  $("model-warning").replaceChildren(...(warning ? prose(sentence(warning)) : []));
   draw();
 }
 

@@ -14,8 +14,11 @@ export const STATES = {
   draining: "drained",
   refused: "not admitted",
   blocked: "removed",
+  yielding: "steps back",
 };
+const SETTLE_MS = 4000;
 let typedNames = {};
+let failedSince = new Map();
 
 // The short name that somebody typed for a model, else the room's name for it. Requests use the latter.
 export const shownName = (model) => pick(typedNames, model, model);
@@ -34,7 +37,8 @@ export function stateOf(device) {
   if (isBlocked(device)) return "blocked";
   if (device.state !== "alive") return device.state;
   if (device.admitted === false || device.incompatible) return "refused";
-  return device.loading ? "loading" : "alive";
+  if (device.loading) return "loading";
+  return device.status.yielding ? "yielding" : "alive";
 }
 
 export function symbolOf(device) {
@@ -52,7 +56,7 @@ export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).f
 // `alone` returns the models of which only the device of that name has some layers.
 // A `wanted` model that no device serves yet has only its line of the room's list.
 export function viewOf(room, wanted) {
-  const listed = room.room_models ?? [];
+  const listed = settled(room.room_models ?? [], performance.now());
   const unserved = listed.find(
     ({ name, digest }) => name === (wanted || room.hive.model || name) && (!digest || digest !== room.hive.digest),
   );
@@ -65,6 +69,14 @@ export function viewOf(room, wanted) {
   const needs = (name) => (each) => each.single.some(([, , holder]) => holder === name);
   const alone = (name) => [hive, ...room.other_hives].filter(needs(name)).map((each) => each.model);
   return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, alone };
+}
+
+// A model looks too large for a moment, until the room has planned with every device that takes part.
+function settled(listed, now) {
+  const failed = listed.filter(({ state, digest }) => state === "failed" && digest);
+  failedSince = new Map(failed.map(({ name }) => [name, failedSince.get(name) ?? now]));
+  const isFresh = ({ name }) => now - failedSince.get(name) < SETTLE_MS;
+  return listed.map((line) => (isFresh(line) ? { ...line, state: "loading", progress: 0, reason: "" } : line));
 }
 
 function statusOfListed({ state, stage, progress, reason }) {
@@ -103,10 +115,7 @@ function statusOf({ hive, status }, devices) {
     const { stage, progress } = node.pull;
     return { kind: "loading", label: stageLabel(stage), text, progress };
   }
-  if (hive.arriving.length) {
-    const fetching = present.some((device) => device.loading?.stage === "fetching");
-    return { kind: "loading", label: fetching ? "Downloading" : "Loading", text, progress: meanProgress(hive.arriving) };
-  }
+  if (hive.arriving.length) return { kind: "loading", label: "Loading", text, progress: loadedShare(hive) };
   if (hive.idle) return IDLE;
   if (["starting", "loading", "proving"].includes(node.state)) {
     return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
@@ -128,9 +137,11 @@ function redundancy(hive, present) {
   return `${devices}. There is no spare for ${[...new Set(hive.single.map(([, , name]) => name))].join(", ")}.`;
 }
 
-function meanProgress(parts) {
-  const total = (weightOf) => parts.reduce((sum, part) => sum + weightOf(part) * (part.layers[1] - part.layers[0]), 0);
-  return total((part) => part.progress) / total(() => 1);
+// Of all layers, as the room's list and `meshd run` count it.
+function loadedShare({ missing, arriving, num_layers }) {
+  const width = ([start, end]) => end - start;
+  const lacking = missing.reduce((sum, layers) => sum + width(layers), 0);
+  return 1 - arriving.reduce((left, part) => left - part.progress * width(part.layers), lacking) / num_layers;
 }
 
 // --- time left ---

@@ -1,0 +1,17 @@
+"""One number for a load of layers, whose stages each count from 0 to 1. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.vocabulary import Loading
+
+_SPANS: Final = {"fetching": (0.0, 0.4), "checking": (0.4, 0.7), "loading": (0.7, 0.95), "proving": (0.95, 1.0)}
+
+
+def overall(loading: Loading) -> float:
+    """Return the share of the whole load that is done."""
+    if loading.stage == "loading" and not loading.progress:  # so it is called before it knows what it lacks
+        return 0.0
+    start, end = _SPANS.get(loading.stage, (0.0, 0.0))
+    return start + (end - start) * loading.progress
