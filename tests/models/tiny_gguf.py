@@ -60,6 +60,7 @@ def tiny_gguf(
     pre: str = "smollm",
     draft_head: str = "",
     calm: float = 1.0,
+    endless: bool = False,
     template: str = "{% for m in messages %}{{ m.content }}{% endfor %}",
 ) -> Path:
     """Write one. ``kind`` is a type of tensors, or a mixture of K-quants (which these widths allow for some tensors only).
@@ -105,6 +106,8 @@ def tiny_gguf(
     writer.add_bos_token_id(1)
     writer.add_eos_token_id(2)
     writer.add_chat_template(template)
+    if endless:  # even at a high temperature
+        writer.add_array("tokenizer.ggml.suppress_tokens", list(range(len(CONTROL))))
     shapes = _shapes(architecture, 0 if draft_head == "alone" else layers, heads, tied=tied)
     shapes |= _draft_head(architecture, layers, heads) if draft_head else {}
     _add_tensors(writer, architecture, shapes, gguf.GGMLQuantizationType[kind], seed=seed, calm=calm)

@@ -15,13 +15,12 @@ from tests.rooms import PATIENCE_S, serving, streamed, until
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
 FLAGS = ["--threads", "1", "--capacity-mb", "200"]
-ASK = {"prompt": None, "tokens": np.random.default_rng(1).integers(3, 250, 30).tolist(), "ignore_eos": True}
-ASK |= {"temperature": 1.0, "seed": 5}
+ASK = {"prompt": None, "tokens": np.random.default_rng(1).integers(3, 250, 30).tolist(), "temperature": 1.0, "seed": 5}
 
 
 def store_of(folder, architecture):
     """The head of this model is mostly right, and at this temperature its text does not repeat."""
-    how = {"layers": 8, "tied": False, "calm": 0.3}
+    how = {"layers": 8, "tied": False, "calm": 0.3, "endless": True}
     tiny_gguf(folder / "mtp-tiny.gguf", architecture, draft_head="alone", **how)
     return pulled(tiny_gguf(folder / "tiny.gguf", architecture, **how))
 
@@ -35,11 +34,11 @@ def test_the_tokens_are_those_without_guesses_whole_in_stages_and_across_a_kill(
         room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S)
         serving(room, "first", (0, 4, 2), (4, 8, 2))
         with room.client("first") as client:
-            plain = streamed(client, **ASK, max_tokens=600, drafts=False)
+            plain = streamed(client, **ASK, max_tokens=400, drafts=False)
             whole = streamed(client, **ASK, max_tokens=60, route=["whole"])
             stages = streamed(client, **ASK, max_tokens=60, route=["first", "last"])
             how = {"route": ["first", "last"], "strike": lambda _names: room.kill("last"), "after": 20}
-            killed = streamed(client, **ASK, max_tokens=600, **how)
+            killed = streamed(client, **ASK, max_tokens=400, **how)
         assert not list(room.nodes["first"].home.rglob(DRAFT_HEAD.file))
     assert whole.tokens == stages.tokens == plain.tokens[:60]
     assert killed.tokens == plain.tokens
@@ -69,7 +68,6 @@ def test_a_node_that_lacks_the_head_or_its_memory_answers_and_warns(tmp_path, fl
 @pytest.mark.soak
 def test_a_released_node_fetches_such_a_model_and_serves_it_beside_the_head(tmp_path):
     (tmp_path / "released").mkdir()
-    ask = {key: value for key, value in ASK.items() if key != "ignore_eos"}
     with LocalRoom("tiny", store=store_of(tmp_path, "qwen35"), common=FLAGS) as room:
         room.add("ours", "--layers", "4..8")
         room.store = None
@@ -77,5 +75,5 @@ def test_a_released_node_fetches_such_a_model_and_serves_it_beside_the_head(tmp_
             room.add("old", "--layers", "0..4")
         room.wait(nodes=2, replicas=1, timeout_s=PATIENCE_S)
         with room.client("old") as old, room.client("ours") as ours:
-            plain = streamed(ours, **ask, drafts=False)
-            assert streamed(old, **ask).tokens == streamed(ours, **ask).tokens == plain.tokens
+            plain = streamed(ours, **ASK, drafts=False)
+            assert streamed(old, **ASK).tokens == streamed(ours, **ASK).tokens == plain.tokens
