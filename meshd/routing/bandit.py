@@ -528,6 +528,8 @@ def _doubt(member: Member, penalised: bool) -> float:
         return 2 * GONE
     if penalised:
         return GONE
+    if member.health.yielding:  # its owner comes before the speed of a jammed replica
+        return 2 * SLOW
     return SLOW if member.last_resort else 0.0
 
 
