@@ -143,11 +143,14 @@ class LlamaState:
             self._stage.entered = self.layers.start
 
     def bytes_for(self, tokens: int) -> int:
-        return self._stage.charge_for(max(tokens, self._wanted))
+        tokens = max(tokens, self._wanted)
+        return self._stage.charge_for(tokens) + self._stage.extra_log_bytes(self.layers) * tokens
 
     @property
     def nbytes(self) -> int:
-        return 0 if self.sequence is None else self._stage.charge_for(self.have)
+        if self.sequence is None:
+            return 0
+        return self._stage.charge_for(self.have) + self._stage.extra_log_bytes(self.layers) * self.have
 
     def copy_from(self, source: LlamaState, tokens: int) -> None:
         wanted, tokens = tokens, source.window_reach(tokens)
@@ -284,6 +287,10 @@ class LlamaStage:
         the budget bounds their number too."""
         longest = self._cost.of(self._most_cells - SPARE_CELLS)
         return max(-(-self._cost.of(tokens) * self._kv_bytes // longest), self._kv_bytes // self._sessions)
+
+    def extra_log_bytes(self, layers: LayerRange) -> int:
+        """A token's row in the boundary log of ``layers``, where a cell's price lacks it because the stage ends the model."""
+        return self.log_bytes if layers.end < self.layers.end == self.num_layers else 0
 
     def _cells_in(self, kv_bytes: int) -> int:
         budget = max(kv_bytes - self._state_bytes, kv_bytes // 4)  # `measure` warns if that is beyond the budget

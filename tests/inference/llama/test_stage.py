@@ -373,3 +373,10 @@ def test_a_recurrent_session_that_goes_back_is_replayed_from_a_checkpoint(tmp_pa
     assert need.value.have == PROMPT
     np.testing.assert_array_equal(chain.step(([state], IDS[PROMPT:]))[0], first[PROMPT:])
     chain.close()
+
+
+def test_the_front_part_of_a_whole_model_is_charged_for_the_rows_that_it_logs(tmp_path):
+    (stage,) = Chain(stored(tiny_gguf(tmp_path / "tiny.gguf", "llama"), tmp_path / "m"), 6).stages
+    whole, front, back = (stage.state(LayerRange(*ends)).bytes_for(1000) for ends in ((0, 6), (0, 3), (3, 6)))
+    assert (front, back) == (whole + 1000 * 4 * stage.hidden_size, whole)
+    stage.close()
