@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from meshd.chain.request import GenerationRequest
+from meshd.vocabulary import Route
 
 MAX_MATCH: Final = 4  # longest suffix that is matched
 _NEWEST: Final = 0.2
@@ -44,8 +45,8 @@ class Drafts(Protocol):
 
 
 Wake = Callable[[], None]
-DraftSource = Callable[[GenerationRequest, Wake], Drafts | None]
-"""Begins the guesses of one answer; None if the source cannot guess now."""
+DraftSource = Callable[[GenerationRequest, Wake, Route], Drafts | None]
+"""Begins the guesses of one answer on that route; None if the source cannot guess now."""
 
 
 class NgramDrafts:
@@ -106,6 +107,6 @@ class NgramDrafts:
         return match, tuple(period[i % len(period)] for i in range(most))
 
 
-def prompt_lookup(_request: GenerationRequest, _wake: Wake) -> Drafts:
+def prompt_lookup(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
     """The `DraftSource` of the text so far."""
     return NgramDrafts()

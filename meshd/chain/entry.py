@@ -500,7 +500,7 @@ class Entry:
             request = replace(request, answers=None)
         drafted = drafted and not request.pictures  # a source would guess the ids of their rows
         sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
-        drafts = [begun for source in sources if (begun := source(request, wake))]
+        drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
         core = Session(
             session,
             parts.self_id,

@@ -12,6 +12,7 @@ from typing import Final
 from meshd.chain.drafts import Drafts, Wake
 from meshd.chain.messages import Reply
 from meshd.chain.request import GenerationRequest
+from meshd.vocabulary import Route
 
 _USUAL: Final = 0.8  # the share of right guesses that is assumed
 _USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
@@ -61,6 +62,6 @@ class HeadDrafts:
         """The exit forgets the answer with its session."""
 
 
-def own_head(_request: GenerationRequest, _wake: Wake) -> Drafts:
+def own_head(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
     """The `DraftSource` of the model's own head."""
     return HeadDrafts()

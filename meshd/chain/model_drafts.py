@@ -1,64 +1,49 @@
-"""Drafts from a small model with the same vocabulary, which runs as an `Engine` of its own at the entry.
+"""Drafts from a small model with the same vocabulary, which some `ModelDrafter` computes.
 
-It draws with the request's own sampling. The noise of a draw depends only on seed, position and id, so the small model mostly
-draws what the large one will, at any temperature. It guesses only what `pipeline.py` asks for, and whatever goes wrong with it
-costs nothing but guesses.
+It guesses only what `pipeline.py` asks for. Whatever goes wrong with it costs nothing but guesses, and the next drafter goes on.
 """
 
 from __future__ import annotations
 
 import math
-import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from operator import attrgetter
 from typing import Final
 
 import trio
 from msgspec import structs
 
+from meshd.chain.drafter import BeginLine, Line, ModelDrafter
 from meshd.chain.drafts import Drafts, Wake
 from meshd.chain.request import GenerationRequest
-from meshd.chain.steps import pack_ids, tenant_key
-from meshd.errors import MeshdError, NeedRows
-from meshd.inference.engine import Choice, Engine, Opening, Run
-from meshd.inference.supervisor import compute
-from meshd.vocabulary import SessionId
+from meshd.chain.steps import tenant_key
+from meshd.errors import MeshdError
 
-OVERDUE_S: Final = 1.0  # while a run takes longer, because it reads a prompt or is stuck, other sources guess
+OVERDUE_S: Final = 1.0  # while a guess takes longer, because it reads a prompt or is stuck, other sources guess
+SILENT_S: Final = (
+    10.0  # a drafter is given up after this, and `_SLOWEST_ROW_S` for each id: it may have to read all again
+)
+_SLOWEST_ROW_S: Final = 0.05
 _FEW_TOKENS: Final = 4  # such an answer is over before guesses could help
-_CALL_S: Final = 0.0003  # a round trip to the worker
 _USUAL: Final = 0.7  # the share of right guesses that is assumed
 _USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
 _FADE: Final = 0.99  # with every token, so that a model that was found useless is tried again now and then
-_HOPE: Final = 0.998  # the same for one that was found slow
-_SLOWER: Final = 1.1  # a guess that had to wait for a core says little about the next
 
 
 class DraftModel:
-    """A loaded small model and what is known of its guesses: a `DraftSource` whose tasks run in ``nursery``.
+    """What an entry knows of the small model's guesses, wherever they are computed. Its tasks run in ``nursery``."""
 
-    ``vocab_size`` is the large model's. ``token_of`` reads the guess from a draw.
-    """
-
-    def __init__(
-        self,
-        engine: Engine,
-        nursery: trio.Nursery,
-        vocab_size: int,
-        token_of: Callable[[Choice], int] = attrgetter("token"),
-    ) -> None:
-        self.engine, self.nursery, self.vocab_size, self.token_of = engine, nursery, vocab_size, token_of
-        self.closed = False
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self.nursery = nursery
         self.in_demand = False  # the last answer asked for its guesses
-        self.guess_s = _CALL_S + engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0
-        self.tried = self.right = 0  # since it was loaded
+        self.tried = self.right = 0
         self._lately_tried = self._lately_right = 0.0
 
-    def __call__(self, request: GenerationRequest, wake: Wake) -> Drafts | None:
-        if request.max_tokens - len(request.forced) <= _FEW_TOKENS:
+    def begin(self, request: GenerationRequest, wake: Wake, drafters: Sequence[ModelDrafter]) -> Drafts | None:
+        """As a `DraftSource` does, with the first of ``drafters`` that works."""
+        if not drafters or request.max_tokens - len(request.forced) <= _FEW_TOKENS:
             return None
-        drafts = ModelDrafts(self, request, wake)
+        drafts = ModelDrafts(self, request, wake, drafters)
         if self.in_demand:  # it reads the prompt while the stages do
             drafts.want(len(request.prompt) + len(request.forced) + 1)
         return drafts
@@ -74,11 +59,6 @@ class DraftModel:
         self.tried, self.right = self.tried + tried, self.right + right
         self._lately_tried = _FADE * self._lately_tried + tried
         self._lately_right = _FADE * self._lately_right + right
-        self.guess_s = max(_CALL_S, _HOPE * self.guess_s)
-
-    def took(self, seconds: float) -> None:
-        """Record the time of one guess."""
-        self.guess_s = min(_CALL_S + seconds, _SLOWER * self.guess_s)
 
 
 class ModelDrafts:
@@ -86,14 +66,16 @@ class ModelDrafts:
 
     source = "model"
 
-    def __init__(self, model: DraftModel, request: GenerationRequest, wake: Wake) -> None:
-        self._model, self._request, self._wake = model, request, wake
-        self._sampling = structs.replace(request.sampling, logprobs=None)
-        self._session = SessionId(secrets.token_hex(16))
+    def __init__(
+        self, model: DraftModel, request: GenerationRequest, wake: Wake, drafters: Sequence[ModelDrafter]
+    ) -> None:
+        self._model, self._wake, self._drafters, self._drafter = model, wake, drafters, drafters[0]
+        sampling = structs.replace(request.sampling, logprobs=None)
+        self._begin = BeginLine(tenant_key(request.tenant), len(request.prompt), sampling)
         self._ids = [*request.prompt, *request.forced]
         self._tail: list[int] = []  # the line behind the final ids
         self._guessed: dict[int, int] = {}  # by position; each continues the line before it
-        self._have = 0  # positions of the line that the engine has computed
+        self._have = 0  # positions of the line that the drafter knows
         self._wanted = 0  # the length that the line is to reach
         self._more = trio.Event()
         self._task: trio.CancelScope | None = None
@@ -102,11 +84,11 @@ class ModelDrafts:
 
     @property
     def guess_s(self) -> float:
-        return self._model.guess_s
+        return self._drafter.time.seconds
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
         self._follow(ids, ahead)
-        idle = self._failed or self._model.closed or trio.current_time() > self._overdue_at
+        idle = self._failed or self._drafter.closed or trio.current_time() > self._overdue_at
         return 0.0 if idle else self._model.chance
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
@@ -143,60 +125,44 @@ class ModelDrafts:
                 self._run.cancel()
         for at, token in enumerate(new, first):
             self._model.judge(self._guessed.pop(at, None), token)
+            self._drafter.time.fade()
         self._ids += new
         del self._tail[: len(new)]
 
     async def _work(self, scope: trio.CancelScope) -> None:
-        engine, request = self._model.engine, self._request
-        try:
-            with scope, suppress(MeshdError):  # no memory, a text beyond its context, or its death
-                self._overdue_at = trio.current_time() + OVERDUE_S
-                prompt, tenant = pack_ids(list(request.prompt)), tenant_key(request.tenant)
-                self._have = await engine.open(Opening(self._session, engine.info.layers, tenant, prompt, 0))
-                while True:
-                    await self._extend()
-        finally:
-            self._failed = True
-            engine.drop(self._session)
+        with scope:
+            for drafter in self._drafters:
+                line, self._drafter, self._have = drafter.line(self._begin), drafter, 0
+                try:
+                    with suppress(MeshdError, trio.TooSlowError):  # no memory, its death, or its silence
+                        while not drafter.closed:
+                            await self._extend(line)
+                finally:
+                    line.close(failed=not scope.cancel_called)
+        self._failed = True
 
-    async def _extend(self) -> None:
+    async def _extend(self, line: Line) -> None:
         """Guess one more token as soon as one is wanted."""
         self._overdue_at = math.inf
         while (end := len(self._ids) + len(self._tail)) >= self._wanted:
             self._more = trio.Event()
             await self._more.wait()
-        run, self._run_end, self._overdue_at = self._next_run(end), end, trio.current_time() + OVERDUE_S
-        self._have = run.start
-        with trio.CancelScope() as self._run:
-            try:
-                ran = await compute(self._model.engine, run)
-            except NeedRows as error:
-                self._have = min(self._have, error.have)
-                return
+        keep = self._have
+        new = [*self._ids[keep:], *self._tail[max(0, keep - len(self._ids)) :]]
+        self._run, self._run_end, self._have = trio.CancelScope(), end, end
+        self._overdue_at = trio.current_time() + OVERDUE_S
+        with trio.fail_after(SILENT_S + _SLOWEST_ROW_S * end):
+            await line.change(keep, new)
+            with self._run:
+                guess = await line.guess()
         if self._run.cancel_called:  # the line has changed under it
             return
-        self._have, token = end, self._model.token_of(ran.choices[-1])
-        if run.n == 1:
-            self._model.took(ran.compute_ms / 1000.0)
+        if guess.compute_ms:
+            self._drafter.time.took(guess.compute_ms / 1000.0)
         if end >= len(self._ids):
-            self._guessed[end] = token
+            self._guessed[end] = guess.token
         if end == len(self._ids) + len(self._tail):
-            self._tail.append(min(token, self._model.vocab_size - 1))  # vocabularies are padded differently
+            self._tail.append(guess.token)
         if len(self._ids) + len(self._tail) >= self._wanted:
             self._overdue_at = math.inf
             self._wake()
-
-    def _next_run(self, end: int) -> Run:
-        start, prompt_len = min(self._have, end - 1), len(self._request.prompt)
-        rows = [*self._ids[start:], *self._tail[max(0, start - len(self._ids)) :]]
-        return Run(
-            session=self._session,
-            layers=self._model.engine.info.layers,
-            start=start,
-            n=len(rows),
-            emit=1,
-            prompt_len=prompt_len,
-            rows=pack_ids(rows),
-            sampling=self._sampling,
-            history=(*self._ids[prompt_len:], *self._tail) if self._sampling.needs_history else (),
-        )

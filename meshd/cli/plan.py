@@ -14,12 +14,13 @@ import typer
 from rich.table import Table
 
 from meshd import config, device, user_text
-from meshd.cli import speed
+from meshd.cli import sibling, speed
 from meshd.cli.common import Json, NodeUrl, StateDir, connect, console, everybody, state_dir
 from meshd.cli.loaded import foreign_urls, listed_in, reach
 from meshd.cli.loading import present
 from meshd.cli.models import ensure
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
+from meshd.election.budget import Footprint
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
 from meshd.election.forecast import ModelPlan, RoomPlan, one_more, plan_models
 from meshd.election.forecast import plan as plan_room
@@ -107,6 +108,10 @@ def plan(
             help="Share of that memory kept for running answers; default: 0 with --nodes.",
         ),
     ] = None,
+    draft: Annotated[
+        str | None,
+        typer.Option("--draft", help="The draft model to count: auto, off or a name; default: this device's setting."),
+    ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
@@ -142,14 +147,16 @@ def plan(
         return
     spec, stride = footprints[0].spec, footprints[0].stride
     settings = ElectionSettings(kv_reserve=kv_reserve, stride=stride)
-    found = plan_room(spec, capacities, settings, speeds=relative, without=gone)
-    more = one_more(spec, capacities, settings) if without is None else None
+    small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
+    found = plan_room(spec, capacities, settings, speeds=relative, without=gone, draft=small)
+    more = one_more(spec, capacities, settings, small) if without is None else None
     speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
     if as_json:
-        gains = {"one_more_device": asdict(speedup) if speedup else None}
+        gains = {"one_more_device": asdict(speedup) if speedup else None, "draft": small and small.spec.name}
         typer.echo(json.dumps({**_document(spec, found, names), "without": without, **gains}, indent=2))
     else:
         _draw(spec, found, names)
+        _tell_draft(small, found, names)
         if more:
             _tell_gains(found, more, speedup, max(capacities))
     if not found.covered:
@@ -172,6 +179,16 @@ def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, mod
     if not (devices := {peer["name"]: peer["capacity_mb"] or 0 for peer in peers if peer["name"] not in left_out}):
         raise LocalError("no device of the room takes part; --nodes describes others")
     return devices
+
+
+def _tell_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
+    if draft is None or not found.covered:
+        return
+    name = draft.spec.name
+    if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
+        typer.echo(f"the draft model {name} is counted on: {', '.join(places)}")
+    else:
+        typer.echo(f"no node has room for the draft model {name} beside its layers")
 
 
 def _tell_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
@@ -291,6 +308,7 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
                 "capacity_mb": seat.capacity_mb,
                 "layers": seat.layers.json() if seat.layers else None,
                 "weight_mb": round(seat.weight_mb, 1),
+                "draft_mb": round(seat.draft_mb, 1),
                 "why": seat.why,
                 "short_mb": seat.short_mb,
             }

@@ -1,16 +1,22 @@
-"""The part of ``meshd run`` that fetches a model's small sibling, which the node then finds and uses as its draft model."""
+"""A model's small sibling, which a node finds and uses as its draft model: ``meshd run`` fetches it, ``meshd plan`` counts it."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import typer
 
-from meshd.cli import models
+from meshd import config
+from meshd.cli import background, models
 from meshd.cli.choices import size_text
 from meshd.cli.loading import Document, models_of, present
+from meshd.election.budget import Footprint
 from meshd.errors import MeshdError
+from meshd.hosting.model import footprint_of, stored_sibling
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import sibling_of
-from meshd.models.store import ModelStore
+from meshd.models.hash_model import is_hash_model
+from meshd.models.store import LocalModel, ModelStore
 
 
 def fetch_where_it_pays(name: str, peers: Document, status: Document, store: ModelStore) -> None:
@@ -23,7 +29,7 @@ def fetch_where_it_pays(name: str, peers: Document, status: Document, store: Mod
     if (sibling := sibling_of(name)) is None or not _has_idle_time(name, peers):
         return
     try:
-        if any(sibling.is_in(model.name) and model.quantisation for model in store.models()):
+        if stored_sibling(sibling, store):
             return
         typer.echo(
             f"fetching {sibling.name} ({size_text(sibling.gguf_mb)}), whose guesses make answers faster."
@@ -35,6 +41,22 @@ def fetch_where_it_pays(name: str, peers: Document, status: Document, store: Mod
         models.warn(f"answers go without the guesses of {sibling.name}: {error.message}")
     except KeyboardInterrupt:
         typer.echo(f"skipped; `meshd pull {sibling.name}` continues", err=True)
+
+
+def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices: int) -> Footprint | None:
+    """The draft model that so many processors would load beside ``large``, with ``--draft given``. A named one is pulled."""
+    name = config.as_given(["--state-dir", str(state), *(("--draft", given) if given else ())]).draft
+    store = background.store(state)
+    if name == "off" or is_hash_model(name):
+        return None
+    if name != "auto":
+        return footprint_of(LocalModel.stored(store.get(models.ensure(name, state)[0].name)))
+    if devices < 2 or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
+        return None
+    if (found := stored_sibling(sibling, store)) is None:
+        typer.echo(f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` counts it", err=True)
+        return None
+    return footprint_of(LocalModel.stored(found))
 
 
 def _has_idle_time(name: str, peers: Document) -> bool:

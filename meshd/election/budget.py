@@ -33,6 +33,14 @@ def budget_bytes(capacity_mb: float, settings: ElectionSettings, models: Sequenc
     return weight_budget(capacity_mb, settings) + first_worker
 
 
+def unused_bytes(
+    capacity_mb: float, settings: ElectionSettings, free_bytes: int, parts: Sequence[tuple[ModelSpec, LayerRange]]
+) -> int:
+    """How much of ``free_bytes`` the parts do not need for a whole context each. The arguments are those of `kv_shares`."""
+    pool_bytes = int(capacity_mb * MB) - weight_budget(capacity_mb, settings) + free_bytes
+    return min(free_bytes, pool_bytes - sum(kv_bytes_for(spec, layers, spec.context) for spec, layers in parts))
+
+
 def kv_shares(
     capacity_mb: float, settings: ElectionSettings, free_bytes: int, parts: Sequence[tuple[ModelSpec, LayerRange]]
 ) -> list[int]:

@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 
 from meshd.election import planner
 from meshd.election.assign import Decision, assign, context_of, counts, runs_at_most
-from meshd.election.budget import Footprint, budget_bytes
-from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms
+from meshd.election.budget import Footprint, budget_bytes, unused_bytes
+from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms, weight_budget
+from meshd.election.draft_budget import draft_size
 from meshd.election.layout import Layout, RoomModel
 from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
@@ -20,7 +21,8 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """What one device of the planned room does. ``index`` is its place in the list that was given, from 0."""
+    """What one device of the planned room does. ``index`` is its place in the list that was given, from 0.
+    ``draft_mb`` is what the draft model would take there, or 0 if it has no room."""
 
     index: int
     capacity_mb: float
@@ -28,6 +30,7 @@ class Seat:
     weight_mb: float
     why: str
     short_mb: int
+    draft_mb: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +67,12 @@ def plan(
     *,
     speeds: Sequence[float] = (),
     without: int | None = None,
+    draft: Footprint | None = None,
 ) -> RoomPlan:
     """Return the assignment for devices that start together. ``speeds`` are relative, 1 by default.
 
-    ``without`` removes that device afterwards, before any rebalancing.
+    ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device that has room
+    for it, as each may come to guess.
     """
     devices = _devices(capacities_mb, speeds)
     decisions = assign(spec, devices, settings)
@@ -75,18 +80,24 @@ def plan(
     seats = [_seat(sizes, i, device, decisions[device.node_id]) for i, device in enumerate(devices)]
     if without is not None:
         del seats[without]
+    if draft is not None:
+        seats = [replace(seat, draft_mb=_draft_bytes(spec, seat, draft, settings) / MB) for seat in seats]
     held = [seat.layers for seat in seats if seat.layers is not None]
     replicas = counts(held, spec.num_layers)
     missing = runs_at_most(replicas, 0)
     single = runs_at_most([abs(count - 1) for count in replicas], 0)
-    tokens = [(seat.layers, sizes.tokens(seat.layers, seat.capacity_mb)) for seat in seats if seat.layers is not None]
+    tokens = [
+        (seat.layers, sizes.tokens(seat.layers, seat.capacity_mb - seat.draft_mb)) for seat in seats if seat.layers
+    ]
     context, short = context_of(tokens, spec.num_layers), short_mb(sizes, missing, settings)
     return RoomPlan(tuple(seats), tuple(missing), tuple(single), short, context, min(replicas))
 
 
-def one_more(spec: ModelSpec, capacities_mb: Sequence[float], settings: ElectionSettings) -> RoomPlan:
+def one_more(
+    spec: ModelSpec, capacities_mb: Sequence[float], settings: ElectionSettings, draft: Footprint | None = None
+) -> RoomPlan:
     """The plan with one more device like the largest. Its ``context`` and ``replicas`` say what that would add."""
-    return plan(spec, [*capacities_mb, max(capacities_mb, default=0)], settings)
+    return plan(spec, [*capacities_mb, max(capacities_mb, default=0)], settings, draft=draft)
 
 
 def plan_models(
@@ -131,6 +142,15 @@ def _devices(capacities_mb: Sequence[float], speeds: Sequence[float]) -> list[Pa
 def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSettings) -> int:
     """The capacity in MB that would hold the missing ranges, each on a device of its own."""
     return sum(capacity_for(sizes.bytes(gap.start, gap.end), settings) for gap in missing)
+
+
+def _draft_bytes(spec: ModelSpec, seat: Seat, draft: Footprint, settings: ElectionSettings) -> int:
+    parts = [(spec, seat.layers)] if seat.layers else []
+    # A capacity leaves out one worker: that of the layers, or else the draft model's.
+    taken = spec.weight_bytes(seat.layers) if seat.layers else -draft.worker_bytes
+    left = weight_budget(seat.capacity_mb, settings) - taken
+    size = draft_size(draft, spec.context, unused_bytes(seat.capacity_mb, settings, left, parts)).size_bytes
+    return size if size <= left else 0
 
 
 def _seat(sizes: Sizes, index: int, device: Participant, decision: Decision) -> Seat:

@@ -1,7 +1,8 @@
 """The sources of guesses behind ``--draft``, and the life of the small model among them.
 
 The small model takes only memory that layers leave, and gives it back when they need it. Without it, answers are merely
-slower, so each of its troubles is a warning and is tried again.
+slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that has no draft model of its own
+loads the one that another entry invites it to, and fetches it from its neighbours.
 """
 
 from __future__ import annotations
@@ -14,32 +15,37 @@ from typing import Final
 
 import trio
 
+from meshd.chain.draft_peers import INVITE_S, DraftPeers
+from meshd.chain.drafter import BeginLine, LocalDrafter
 from meshd.chain.drafts import Drafts, DraftSource, Wake, prompt_lookup
 from meshd.chain.head_drafts import own_head
 from meshd.chain.model_drafts import DraftModel
+from meshd.chain.remote_drafter import DraftInvite, Ready, serve_line
 from meshd.chain.request import GenerationRequest
 from meshd.config import Config
 from meshd.directory import Roster
-from meshd.errors import DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused
+from meshd.election.draft_budget import draft_size
+from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused, NotReady
 from meshd.hosting import model
-from meshd.hosting.load_stage import log_worker_line
+from meshd.hosting.load_stage import Weights, log_worker_line
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.kv_budget import kv_bytes_for
-from meshd.models.catalog import ListedModel, sibling_of
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.catalog import sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.routing.splits import Guessing
-from meshd.vocabulary import MB
+from meshd.sharing.fetch import Fetcher
+from meshd.vocabulary import MB, NodeId, Route
 
 log = logging.getLogger(__name__)
 
-CONTEXT: Final = 8192  # of the small model at most; its state for more would outweigh the model itself
-KEPT_S: Final = 300.0  # after the last request, on a node without layers
+MAX_LINES: Final = 32  # answers of other entries at once
+KEPT_S: Final = 300.0  # after the last request, on a node without layers or without a draft model of its own
 LOOK_S: Final = 0.5
 STORE_LOOK_S: Final = 3.0
 FIRST_PAUSE_S: Final = 1.0
@@ -52,111 +58,168 @@ _JUDGED: Final = 50
 class DraftService:
     """``sources`` is the table that the entry asks. Run it in a nursery."""
 
-    def __init__(self, config: Config, roster: Roster, served: ServedModel, memory: NodeMemory) -> None:
+    def __init__(
+        self, config: Config, roster: Roster, links: Links, *, served: ServedModel, memory: NodeMemory, fetcher: Fetcher
+    ) -> None:
         own = (own_head,) if config.draft == "auto" else ()
         self.sources: Sequence[DraftSource] = () if config.draft == "off" else (*own, self._small_model, prompt_lookup)
-        self._config, self._roster, self._served, self._memory = config, roster, served, memory
-        self._name = config.draft
-        self._loaded: DraftModel | None = None
+        self._config, self._roster, self._links = config, roster, links
+        self._served, self._memory, self._fetcher, self._store = served, memory, fetcher, ModelStore(config.store)
+        self._name = "" if config.draft in ("auto", "off") else config.draft  # of this node's own draft model
+        self._model_id = self._name if is_hash_model(self._name) else ""  # as in `DraftInvite`, once it is known
+        self._invited_to = ""  # another entry's, while this node has none
+        self._loaded: LocalDrafter | None = None
+        self._guesses: tuple[DraftModel, DraftPeers] | None = None  # if some draft model may serve this entry
         self._asked_at = trio.current_time()
+        self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
         self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """For ``/status``."""
-        loaded, trouble = self._loaded, self._trouble
-        if loaded is not None and loaded.tried >= _JUDGED and loaded.right < _USELESS * loaded.tried:
-            trouble = f"only {loaded.right} of its {loaded.tried} guesses were right"
+        trouble = self._trouble if self._name and not self.guessing().nodes else ""
+        if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
+            trouble = f"only {known.right} of its {known.tried} guesses were right"
+        of_model = trouble and f"the draft model {self._name or 'of another node'} does not speed answers up: {trouble}"
         of_head = self._served.engine.health().draft_warning if self._served.engine else ""
-        return tuple(
-            filter(None, (of_head, trouble and f"the draft model {self._name} does not speed answers up: {trouble}"))
-        )
+        return tuple(filter(None, (of_head, of_model)))
 
     def guessing(self) -> Guessing:
         """What the small model promises, for the choice of a route."""
-        return Guessing(self._loaded.chance, self._loaded.guess_s) if self._loaded else Guessing()
+        if self._guesses is None or not (ready := self._guesses[1].ready((), self._loaded)):
+            return Guessing()
+        return Guessing(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
 
     async def run(self, serving: ServingService) -> None:
         """Keep the small model loaded while it is of use, until cancelled."""
-        if self._name == "off":
+        if self._config.draft == "off":
             return
         large = await serving.found()
-        if self._name == "auto":
-            if large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
-                return
-            self._name = await self._await_sibling(sibling, large, serving)
-        while True:
-            while not self._wanted or self._served.stage.loading is not None:
-                await trio.sleep(LOOK_S)
-            async with trio.open_nursery() as nursery:
-                try:
-                    await self._keep(nursery, large, serving.placement.gpu)
-                except MeshdError as error:
-                    if error.message != self._trouble:
-                        log.warning("draft model %s: %s", self._name, error.message)
-                    self._trouble = error.message
-                nursery.cancel_scope.cancel()
-            await trio.sleep(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+        async with trio.open_nursery() as nursery:
+            if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
+                self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
+                nursery.start_soon(self._await_sibling, large, serving)
+            while True:
+                while not self._wanted or self._served.stage.loading is not None:
+                    await trio.sleep(LOOK_S)
+                await self._try_to_keep(large, serving.placement.gpu)
+                await trio.sleep(self._pause_s)
+                self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
 
-    async def _await_sibling(self, sibling: ListedModel, large: LocalModel, serving: ServingService) -> str:
-        """The name of the sibling's GGUF, once that is stored and can pay. On one processor, nothing is idle."""
-        store = ModelStore(self._config.store)
-        while True:
-            if serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1:
+    async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``draft.*`` stream."""
+        if message.kind == DraftInvite.KIND:
+            drafter = await self._accept(DraftInvite.read_untrusted(message))
+            await stream.send(Ready(drafter.time.seconds).message())
+            await stream.end()
+            return
+        begin, self._asked_at = BeginLine.read_untrusted(message), trio.current_time()
+        if self._loaded is None or self._served.spec is None:
+            raise NotReady("this node has no draft model loaded")
+        if not self._lines.available_tokens:
+            raise Busy(f"this node guesses for {MAX_LINES} answers")
+        async with self._lines:
+            await serve_line(self._loaded, begin, stream, self._served.spec.context)
+
+    async def _accept(self, invite: DraftInvite) -> LocalDrafter:
+        """Return when the model is loaded. Raises MeshdError."""
+        if self._config.draft == "auto" and not (self._name or self._invited_to):
+            self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
+        if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
+            raise NotReady("this node has no such draft model")
+        self._asked_at = trio.current_time()
+        with trio.move_on_after(INVITE_S):
+            while self._loaded is None and not self._trouble and self._wanted:
+                await trio.sleep(LOOK_S)
+        if self._loaded is None:
+            raise NotReady(f"the draft model is not loaded here: {self._trouble or 'that takes too long'}")
+        return self._loaded
+
+    async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
+        """Take the sibling as this node's draft model, once it is stored and can pay. On one processor, nothing is idle."""
+        while not self._name and (sibling := sibling_of(large.spec.name)):
+            if (
+                serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1
+            ) and not self._wanted:
                 with suppress(MeshdError):  # a store that cannot be read is the served model's to report
-                    for name in filter(sibling.is_in, store.names()):
-                        if (found := store.find(name)) is not None and found.quantisation:
-                            return name
+                    self._name = found.name if (found := model.stored_sibling(sibling, self._store)) else ""
             await trio.sleep(STORE_LOOK_S)
 
     @property
     def _wanted(self) -> bool:
-        return self._served.engine is not None or trio.current_time() < self._asked_at + KEPT_S
+        if self._memory.wanted_back():
+            return False
+        lately = self._lines.borrowed_tokens > 0 or trio.current_time() < self._asked_at + KEPT_S
+        return (lately or self._served.engine is not None) if self._name else (lately and bool(self._invited_to))
 
-    def _small_model(self, request: GenerationRequest, wake: Wake) -> Drafts | None:
+    def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
         self._asked_at = trio.current_time()
-        return self._loaded(request, wake) if self._loaded else None
+        if self._guesses is None:
+            return None
+        known, peers = self._guesses
+        peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._trouble)
+        return known.begin(request, wake, list(peers.ready(route, self._loaded).values()))
+
+    async def _try_to_keep(self, large: LocalModel, gpu: str) -> None:
+        async with trio.open_nursery() as nursery:
+            try:
+                await self._keep(nursery, large, gpu)
+            except MeshdError as error:
+                if error.message != self._trouble:
+                    log.warning("draft model %s: %s", self._name or self._invited_to, error.message)
+                self._trouble = error.message
+            nursery.cancel_scope.cancel()
+        if not self._name:
+            self._invited_to = self._model_id = ""
 
     async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpu: str) -> None:
         """Load the small model and return when it is no longer wanted. Raises MeshdError."""
-        if is_hash_model(self._name):
-            await self._offer(_rehearsal(self._name, large.rehearsal, nursery), 0)
+        if is_hash_model(self._model_id):
+            await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
             return
-        small = (await self._find()).within(min(CONTEXT, large.spec.context))
-        spec = small.spec
-        if small.folder is None or abs(spec.vocab_size - large.spec.vocab_size) > _PADDING:
-            raise ModelRefused(f"it has {spec.vocab_size} tokens, and {large.spec.name} has {large.spec.vocab_size}")
-        kv_bytes = kv_bytes_for(spec, spec.whole, spec.context)
-        size_bytes = model.footprint_of(small).size_bytes(spec.whole) + kv_bytes
-        if size_bytes > self._memory.left_bytes:
-            raise _no_room(size_bytes)
-        with self._memory.lent(size_bytes):
+        if self._name:
+            small = await self._find()
+        elif self._memory.left_bytes <= 0:
+            raise DoesNotFit("this node has no memory to spare")
+        else:
+            small = model.by_digest(self._invited_to, self._store) or await self._fetcher.meet(self._invited_to)
+        if small.folder is None or abs(small.spec.vocab_size - large.spec.vocab_size) > _PADDING:
+            raise ModelRefused(
+                f"it has {small.spec.vocab_size} tokens, and {large.spec.name} has {large.spec.vocab_size}"
+            )
+        self._model_id = small.spec.digest
+        size = draft_size(model.footprint_of(small), large.spec.context, self._memory.unused_bytes)
+        if size.size_bytes > self._memory.left_bytes:
+            raise _no_room(size.size_bytes)
+        spec = small.within(size.context).spec
+        await Weights(self._fetcher, None).ensure(small, spec.whole, lambda _share: None)
+        with self._memory.lent(size.size_bytes):
             options = WorkerOptions(
                 dtype=spec.dtype,
                 threads=self._config.threads or 0,
                 deterministic=False,
-                kv_bytes=kv_bytes,
+                kv_bytes=size.kv_bytes,
                 gpu=gpu,
                 background=True,
+                yields=bool(self._config.yield_),
             )
             engine = await WorkerEngine.spawn(
                 nursery, small.folder, spec, spec.whole, generation=0, log=log_worker_line, options=options
             )
-            await self._offer(DraftModel(engine, nursery, large.spec.vocab_size), size_bytes)
+            await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes)
 
     async def _find(self) -> LocalModel:
-        config, store = replace(self._config, model=self._name, dtype="auto"), ModelStore(self._config.store)
-        if (found := model.named(config, store)) is None and not config.offline and config.draft != "auto":
+        config = replace(self._config, model=self._name, dtype="auto")
+        if (found := model.named(config, self._store)) is None and not config.offline and config.draft != "auto":
             self._trouble = "it is being fetched"
             await model.fetch(self._name, config, log.info)
-            found = model.named(config, store)
+            found, self._trouble = model.named(config, self._store), ""
         if found is None:
             raise ModelNotFound(f"this device does not have it; `meshd pull {self._name}` fetches it")
         return found
 
-    async def _offer(self, loaded: DraftModel, size_bytes: int) -> None:
+    async def _offer(self, loaded: LocalDrafter, size_bytes: int) -> None:
         self._loaded, self._trouble = loaded, ""
         try:
             while self._wanted:
@@ -167,7 +230,7 @@ class DraftService:
                 await trio.sleep(LOOK_S)
         finally:
             self._loaded, loaded.closed = None, True
-            self._pause_s = FIRST_PAUSE_S if loaded.tried else self._pause_s
+            self._pause_s = FIRST_PAUSE_S if loaded.has_guessed else self._pause_s
             with trio.CancelScope(shield=True):
                 await loaded.engine.aclose()
 
@@ -176,10 +239,10 @@ def _no_room(size_bytes: int) -> DoesNotFit:
     return DoesNotFit(f"it takes {size_bytes // MB} MB, and the layers leave less of this node's --capacity-mb")
 
 
-def _rehearsal(name: str, large: HashModel | None, nursery: trio.Nursery) -> DraftModel:
+def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
     """The rehearsal model guesses for itself, and some of the guesses are spoilt."""
     if large is None:
         raise ModelRefused("it guesses only for the rehearsal model")
     draft, spec = parse_hash_draft(name), large.spec
     engine = HashEngine(spec, spec.whole, seed=large.seed, step_ms=draft.step_ms)
-    return DraftModel(engine, nursery, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))
+    return LocalDrafter(engine, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))

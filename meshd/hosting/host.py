@@ -77,7 +77,7 @@ class ModelHost:
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
-        self.drafts = DraftService(config, self.roster, served, memory)
+        self.drafts = DraftService(config, self.roster, common[2], served=served, memory=memory, fetcher=fetcher)
         self.chain = ChainService(
             *common,
             served=served,
@@ -112,6 +112,7 @@ class ModelHost:
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
             "copy": self.copies.serve,
+            "draft": self.drafts.serve,
             "election": self.serving.serve,
             "embed": self.embeddings.serve,
             "models": ShareServer(store, served).serve,

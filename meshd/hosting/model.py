@@ -18,7 +18,7 @@ from meshd.dtypes import SAFETENSORS
 from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.inference.engines import engine_of
-from meshd.models.catalog import name_to_pull
+from meshd.models.catalog import ListedModel, name_to_pull
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.system.python import module_command
@@ -42,6 +42,12 @@ def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
     """Return the stored model with this digest, or None."""
     found = store.by_digest(digest)
     return LocalModel.stored(found) if found is not None else None
+
+
+def stored_sibling(sibling: ListedModel, store: ModelStore) -> StoredModel | None:
+    """Any GGUF of that row of the catalog."""
+    found = (store.find(name) for name in store.names() if sibling.is_in(name))
+    return next((each for each in found if each is not None and each.quantisation), None)
 
 
 def footprint_of(local: LocalModel) -> Footprint:

@@ -15,7 +15,7 @@ import trio
 
 from meshd.config import Config
 from meshd.directory import Roster
-from meshd.election.budget import budget_bytes, kv_shares
+from meshd.election.budget import budget_bytes, kv_shares, unused_bytes
 from meshd.election.capacity import Sizes
 from meshd.election.elector import Elector, ReplicaState, Surroundings
 from meshd.election.layout import EMPTY, Layout
@@ -60,7 +60,7 @@ class NodeMemory:
 
     @contextlib.contextmanager
     def lent(self, size_bytes: int) -> Iterator[None]:
-        """Count a draft model against the KV. Plans do not see it, since it leaves when `left_bytes` falls below 0."""
+        """Count a draft model against the KV. It keeps no layers away, since it leaves when `left_bytes` falls below 0."""
         self._lent_bytes += size_bytes
         try:
             self.divide()
@@ -73,6 +73,12 @@ class NodeMemory:
     def left_bytes(self) -> int:
         """What engines and draft models leave of the budget at this moment."""
         return self._budget_bytes - self._lent_bytes - sum(replica.occupied_bytes for replica in self._replicas)
+
+    @property
+    def unused_bytes(self) -> int:
+        """How much of `left_bytes` no engine needs for a whole context."""
+        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in self._replicas if replica.in_memory]
+        return unused_bytes(self._capacity_mb, self.settings, self.left_bytes, parts)
 
     @property
     def free_bytes(self) -> int:

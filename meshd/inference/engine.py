@@ -117,6 +117,7 @@ class Run(Packed, frozen=True):
     answers: Answers = ()
     spans: Spans = ()
     guessed: Position = 0  # so many of the positions before its end hold guesses, those of earlier runs included
+    left_out: Position = 0  # so many ids of the text are not in the session, as in a draft model's; draws count them
     window: tuple[TokenId, ...] = ()  # at the model's end: the guesses in the emitted rows behind the first
     drafts: DraftCount = 0  # and how many the model's draft head is to make, if it is loaded
 

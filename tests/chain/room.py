@@ -150,7 +150,7 @@ class Room:
             rng=random.Random(number * 1000 + epoch),
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
-            drafts=[self.source or (lambda request, _wake: self.drafts(request) if self.drafts else NgramDrafts())],
+            drafts=[self.source or (lambda request, *_: self.drafts(request) if self.drafts else NgramDrafts())],
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
         node.served, node.roster = served, roster

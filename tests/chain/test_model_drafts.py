@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshd.chain.drafter import LocalDrafter
 from meshd.chain.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
@@ -23,7 +24,9 @@ WANT = reference(PROMPT, 80, LAYERS)
 async def guessing_room(percent):
     async with open_room() as room, trio.open_nursery() as nursery:
         draft, engine = HashDraft(percent), HashEngine(spec(), spec().whole, step_ms=0.2)
-        room.source = DraftModel(engine, nursery, 256, lambda choice: draft.guess(choice.position, choice.token))
+        drafter = LocalDrafter(engine, 256, lambda choice: draft.guess(choice.position, choice.token))
+        room.known, room.draft_engine = DraftModel(nursery), engine
+        room.source = lambda request, wake, _route: room.known.begin(request, wake, [drafter])
         await three_stages(room)
         room.nursery = nursery
         yield room
@@ -48,9 +51,9 @@ async def test_it_draws_with_the_requests_noise_and_so_speeds_the_answer_up(samp
 async def test_a_useless_one_is_soon_asked_only_now_and_then():
     async with guessing_room(0) as room:
         for _ in range(3):
-            before, out = room.source.tried, await room.ask(9, REQUEST)
+            before, out = room.known.tried, await room.ask(9, REQUEST)
             assert out.tokens == WANT
-        assert 0 < room.source.tried - before < 16
+        assert 0 < room.known.tried - before < 16
 
 
 @pytest.mark.parametrize("victim", [1, 2, 3])
@@ -67,7 +70,7 @@ async def test_the_death_of_a_stage_among_guesses_changes_nothing(victim):
 @virtual
 async def test_its_death_only_slows_the_answer(fault):
     async with guessing_room(80) as room:
-        engine = room.source.engine
+        engine = room.draft_engine
 
         def strike(count):
             if count > 30 and fault == "dies":

@@ -93,7 +93,7 @@ class WorkerRoom:
             self.copies.append(CopyService(roster, FakeLog([]), links, **how))
             await self._nursery.start(self._live, node, service, self.copies[-1], links)
 
-    def _new_drafts(self, request: GenerationRequest, _wake) -> Drafts | None:
+    def _new_drafts(self, request: GenerationRequest, *_) -> Drafts | None:
         return self.drafts(request) if self.drafts else None
 
     async def _live(self, node: NodeId, service: ChainService, copies, links: FakeLinks, *, task_status) -> None:

@@ -29,7 +29,8 @@ def run_with(monkeypatch):
         monkeypatch.setattr(models, "fetch", fetch)
         me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
         own = {"draft": "auto", "offline": False, **settings}
-        sibling.fetch_where_it_pays(name, {"self": me, "peers": others}, own, SimpleNamespace(models=lambda: stored))
+        store = SimpleNamespace(names=lambda: [each.name for each in stored], find=lambda _name: stored[0])
+        sibling.fetch_where_it_pays(name, {"self": me, "peers": others}, own, store)
         return fetched
 
     return run

@@ -4,6 +4,7 @@ Whether its guesses come in time depends on idle cores, so what they gain is tes
 """
 
 import contextlib
+import json
 import os
 import signal
 
@@ -11,6 +12,7 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+from meshd.cli import run
 from meshd.cli.local_room import LocalRoom
 from tests.models.tiny_gguf import tiny_gguf
 from tests.room.test_gguf import pulled
@@ -62,3 +64,39 @@ def test_a_draft_model_is_loaded_again_after_its_death_and_a_missing_one_is_a_wa
             assert guessing.post("/chain", ASK)["tokens"] == want["tokens"]
             until(lambda: draft_process(room.nodes["n2"]) not in (None, first), "it is loaded again")
             assert guessing.post("/chain", ASK)["tokens"] == want["tokens"]
+
+
+def test_an_entry_without_memory_has_a_stage_fetch_its_draft_model_and_guess(tmp_path):
+    tiny_gguf(tmp_path / "small.gguf", "llama", layers=2)
+    store = pulled(tiny_gguf(tmp_path / "tiny.gguf", "llama", layers=4))
+    pulled(tmp_path / "small.gguf")
+    with LocalRoom("tiny", common=["--threads", "1", "--offline"]) as room:
+        room.add("phone", "--capacity-mb", "0", "--draft", "small", "--models-dir", str(store))
+        room.add("n1", "--layers", "0..4")
+        room.wait(nodes=2, timeout_s=PATIENCE_S)
+        with room.client("phone") as client:
+            want = client.post("/chain", {**ASK, "drafts": False})["tokens"]
+
+            def is_guessed():
+                assert client.post("/chain", ASK)["tokens"] == want
+                return draft_process(room.nodes["n1"]) and "draft" not in str(client.get("/status")["warnings"])
+
+            until(is_guessed, "n1 guesses for the phone")
+            assert draft_process(room.nodes["phone"]) is None
+
+
+def test_a_plan_counts_the_stored_sibling_for_several_devices(tmp_path, capsys):
+    store = pulled(tiny_gguf(tmp_path / "SmolLM2-135M-Instruct-Q8_0.gguf", "llama", layers=2))
+    pulled(tiny_gguf(tmp_path / "SmolLM2-1.7B-Instruct-Q8_0.gguf", "llama", layers=2))
+    (tmp_path / "meshd.toml").write_text(f"models_dir = {json.dumps(str(store))}", encoding="utf-8")
+
+    def counted(nodes, *more):
+        capsys.readouterr()
+        assert (
+            run(["plan", "SmolLM2-1.7B-Instruct-Q8_0", "--state-dir", str(tmp_path), "--json", "--nodes", nodes, *more])
+            == 0
+        )
+        return [node["draft_mb"] > 0 for node in json.loads(capsys.readouterr().out)["nodes"]]
+
+    assert counted("900,20") == [True, False]
+    assert counted("900,20", "--draft", "off") + counted("900") == [False] * 3

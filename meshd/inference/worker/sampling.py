@@ -51,7 +51,7 @@ class LogitSampler:
         logits = without(logits, self._suppressed)
         if run.constraint is None:
             history = (*run.history, *(choice.token for choice in earlier))
-            return draw(logits, position, run.sampling or Sampling(), history)
+            return draw(logits, position + run.left_out, run.sampling or Sampling(), history)
         choices = list(earlier)
         for at, row in enumerate(logits, position):
             choices.append(draw_guided(row, at, run, choices, self._masks))

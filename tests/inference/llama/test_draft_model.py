@@ -1,34 +1,43 @@
 """A real worker as a draft model: it follows an answer through right and wrong guesses."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+from meshd.chain.drafter import FIRST_IDS, BeginLine, LocalDrafter, left_out
 from meshd.chain.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
+from meshd.inference.engine import Sampling
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.inference.worker.sampling import draw
+from meshd.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
 from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits
 
 pytestmark = pytest.mark.gguf
 
 PROMPT = np.random.default_rng(3).integers(3, 250, 20).tolist()
+CONTEXT = 192
 
 
-def test_its_guesses_are_what_the_model_says_after_the_final_ids(tmp_path):
+def test_its_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf")
     folder = stored(source, tmp_path / "m")
-    spec = read_manifest(folder).spec
+    spec = replace(read_manifest(folder).spec, context=CONTEXT)
+    options = WorkerOptions(threads=1, kv_bytes=kv_bytes_for(spec, spec.whole, CONTEXT))
 
     async def main():
         async with trio.open_nursery() as nursery:
             engine = await WorkerEngine.spawn(
-                nursery, folder, spec, spec.whole, generation=0, log=print, options=WorkerOptions(threads=1)
+                nursery, folder, spec, spec.whole, generation=0, log=print, options=options
             )
             woken, ids = trio.Semaphore(0), list(PROMPT)
-            drafts = DraftModel(engine, nursery, spec.vocab_size)(GenerationRequest(tuple(PROMPT), 20), woken.release)
+            drafter = LocalDrafter(engine, spec.vocab_size)
+            drafts = DraftModel(nursery).begin(GenerationRequest(tuple(PROMPT), 20), woken.release, [drafter])
             for right in (3, 1, 0):
                 with trio.fail_after(60):
                     while not (guess := drafts.propose(ids, (), 3)):
@@ -37,7 +46,18 @@ def test_its_guesses_are_what_the_model_says_after_the_final_ids(tmp_path):
                 assert list(guess) == logits[-3:].argmax(-1).tolist()
                 ids += [*guess[:right], 7]
             drafts.close()
+            await follows_a_long_text(source, drafter)
             await engine.aclose()
             nursery.cancel_scope.cancel()
 
     trio.run(main)
+
+
+async def follows_a_long_text(source, drafter):
+    text, sampling = np.random.default_rng(4).integers(3, 250, 580).tolist(), Sampling(temperature=50.0, seed=3)
+    line = drafter.line(BeginLine("", 574, sampling))
+    for keep, end in ((0, 574), *((at, at + 1) for at in range(574, 580))):
+        await line.change(keep, text[keep:end])
+        read = text[:FIRST_IDS] + text[FIRST_IDS + left_out(end, CONTEXT) : end]
+        (drawn,) = draw(whole_logits(source, read, prompt=len(read))[-1:], end, sampling)
+        assert (await line.guess()).token == drawn.token

@@ -1,0 +1,167 @@
+"""A drafter: a draft model on some node, as an entry sees it. The one here is on this node; `remote_drafter.py` has the others.
+
+It draws with the request's own sampling. The noise of a draw depends only on seed, position and id, so the small model mostly
+draws what the large one will, at any temperature. Of a text beyond its context it reads the first ids and the most recent part.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import Annotated, Final, Protocol
+
+from msgspec import Meta
+
+from meshd.chain.steps import pack_ids
+from meshd.errors import NeedRows
+from meshd.inference.engine import Choice, Engine, Opening, Run, Sampling
+from meshd.inference.supervisor import compute
+from meshd.links.codec import Amount, Count, Packed, Position, TokenId
+from meshd.vocabulary import SessionId
+
+FIRST_IDS: Final = 16  # attention leans on a text's first positions, so they stay (Xiao et al., 2023)
+_CALL_S: Final = 0.0003  # a round trip to the worker
+_HOPE: Final = 0.998  # with every token, so that a drafter that was found slow is tried again now and then
+_SLOWER: Final = 1.1  # a guess that had to wait for a core says little about the next
+
+
+class BeginLine(Packed, frozen=True):
+    """What a drafter must know of an answer. ``tenant`` is a `tenant_key`."""
+
+    KIND = "draft.begin"
+
+    tenant: Annotated[str, Meta(max_length=128)]
+    prompt_len: Position
+    sampling: Sampling
+
+
+class Guess(Packed, frozen=True):
+    """The id that follows a line after its change number ``seq``. ``compute_ms`` is 0 if more than one row was computed."""
+
+    KIND = "draft.guess"
+
+    seq: Count
+    token: TokenId
+    compute_ms: Amount
+
+
+class Line(Protocol):
+    """The text that a drafter follows for one answer: the final ids, and guesses behind them. Its calls raise MeshdError."""
+
+    async def change(self, keep: int, ids: Sequence[int]) -> None:
+        """Put ``ids`` behind the first ``keep``."""
+        ...
+
+    async def guess(self) -> Guess:
+        """It may be cancelled."""
+        ...
+
+    def close(self, *, failed: bool = False) -> None:
+        """The answer is over, or the line has ``failed``: with an error, or by its silence."""
+        ...
+
+
+class GuessTime:
+    """The seconds that a drafter takes for a guess while it has a core. ``way_s`` of them are for the way there and back."""
+
+    def __init__(self, compute_s: float, way_s: float = 0.0) -> None:
+        self._way_s = way_s + _CALL_S
+        self.seconds = compute_s + self._way_s
+
+    def took(self, compute_s: float) -> None:
+        self.seconds = min(self._way_s + compute_s, _SLOWER * self.seconds)
+
+    def fade(self) -> None:
+        """A token has passed."""
+        self.seconds = max(self._way_s, _HOPE * self.seconds)
+
+
+class ModelDrafter(Protocol):
+    """``closed``: its model is gone."""
+
+    time: GuessTime
+    closed: bool
+
+    def line(self, begin: BeginLine) -> Line: ...
+
+
+class LocalDrafter:
+    """A loaded small model. ``vocab_size`` is the large model's, and ``token_of`` reads the guess from a draw."""
+
+    def __init__(
+        self, engine: Engine, vocab_size: int, token_of: Callable[[Choice], int] = attrgetter("token")
+    ) -> None:
+        self.engine, self.vocab_size, self.token_of = engine, vocab_size, token_of
+        self.time = GuessTime(engine.info.layer_ms_1 * len(engine.info.layers) / 1000.0)
+        self.closed = self.has_guessed = False
+
+    def line(self, begin: BeginLine) -> LocalLine:
+        return LocalLine(self, begin)
+
+
+def left_out(length: int, context: int) -> int:
+    """How many ids of a text are skipped. That grows in large steps, because each has the model read what remains again."""
+    step = max(1, context * 2 // 3)
+    return max(0, -(-(length - context) // step)) * step
+
+
+class LocalLine:
+    """A `Line` in a session of the drafter's engine."""
+
+    def __init__(self, drafter: LocalDrafter, begin: BeginLine) -> None:
+        self.ids: list[int] = []
+        self._drafter, self._begin = drafter, begin
+        self._session: SessionId | None = None
+        self._seq = self._left_out = 0
+        self._have = 0  # positions that the engine has computed
+
+    async def change(self, keep: int, ids: Sequence[int]) -> None:
+        self.ids[keep:], self._seq = ids, self._seq + 1
+        self._have = min(self._have, max(0, keep - self._left_out))
+        if (skipped := left_out(len(self.ids), self._drafter.engine.info.spec.context)) > self._left_out:
+            self.close()
+            self._left_out = skipped
+
+    async def guess(self) -> Guess:
+        drafter, begin = self._drafter, self._begin
+        engine, prompt_len = drafter.engine, min(begin.prompt_len, max(FIRST_IDS, begin.prompt_len - self._left_out))
+        if self._session is None:
+            self._session, self._have = SessionId(secrets.token_hex(16)), 0
+            prompt = pack_ids(self._read(0)[:prompt_len])
+            self._have = await engine.open(Opening(self._session, engine.info.layers, begin.tenant, prompt, 0))
+        while True:
+            self._have = max(0, min(self._have, len(self.ids) - self._left_out - 1))
+            rows = self._read(self._have)
+            run = Run(
+                session=self._session,
+                layers=engine.info.layers,
+                start=self._have,
+                n=len(rows),
+                emit=1,
+                prompt_len=prompt_len,
+                rows=pack_ids(rows),
+                sampling=begin.sampling,
+                history=tuple(self.ids[begin.prompt_len :]) if begin.sampling.needs_history else (),
+                left_out=self._left_out,
+            )
+            try:
+                ran = await compute(engine, run)
+            except NeedRows as error:
+                self._have = min(self._have, error.have)
+                continue
+            self._have, drafter.has_guessed = run.start + run.n, True
+            token = min(
+                drafter.token_of(ran.choices[-1]), drafter.vocab_size - 1
+            )  # vocabularies are padded differently
+            return Guess(self._seq, token, ran.compute_ms if run.n == 1 else 0.0)
+
+    def close(self, *, failed: bool = False) -> None:
+        del failed  # the drafter's own service watches its process
+        if self._session is not None:
+            self._drafter.engine.drop(self._session)
+            self._session = None
+
+    def _read(self, start: int) -> list[int]:
+        """The ids that the model reads, from its position ``start`` on."""
+        return self.ids[start:FIRST_IDS] + self.ids[max(start, FIRST_IDS) + self._left_out :]

@@ -1,0 +1,77 @@
+"""A node's draft model gives its memory back to layers, and returns when they have left. In virtual time."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import trio
+
+from meshd import config
+from meshd.directory import Directory
+from meshd.election.budget import Footprint
+from meshd.hosting import draft_sources
+from meshd.hosting.draft_sources import LONGEST_PAUSE_S, DraftService
+from meshd.hosting.replica import NodeMemory
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.served import ServedModel
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.store import LocalModel
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.room import node_id
+from tests.copies.test_rooms import virtual
+from tests.fakes.services import FakeRoster
+
+LARGE, SMALL = (parse_hash_model(name).spec for name in ("hash:8", "hash:2"))  # a layer has 100 MB
+
+
+class Layers:
+    """What `NodeMemory` asks of a replica."""
+
+    footprint, placement, kv_bytes = Footprint(LARGE), SimpleNamespace(capacity_mb=1000), 0
+
+    def hold(self, count):
+        self.in_memory, self.occupied_bytes = [LayerRange(0, count)], count * 100 * MB
+
+    def resize(self, kv_bytes):
+        self.kv_bytes = kv_bytes
+
+
+@virtual
+async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path):
+    engines, layers = [], Layers()
+
+    async def spawn(_nursery, _folder, spec, *_, **__):
+        engines.append(HashEngine(spec, spec.whole))
+        return engines[-1]
+
+    async def found():
+        return LocalModel(LARGE)
+
+    async def nothing(*_):
+        pass
+
+    monkeypatch.setattr(draft_sources.WorkerEngine, "spawn", spawn)
+    monkeypatch.setattr(draft_sources.Weights, "ensure", nothing)
+    monkeypatch.setattr(draft_sources.model, "named", lambda *_: LocalModel(SMALL, folder=tmp_path))
+    monkeypatch.setattr(draft_sources.model, "footprint_of", lambda local: Footprint(local.spec))
+    settings = replace(config.as_given(["--state-dir", str(tmp_path)]), draft="small", kv_reserve=0.1)
+    memory, roster = NodeMemory(settings), FakeRoster(node_id(1), lambda: Directory(node_id(1)))
+    served = ServedModel(LocalModel(LARGE), engine=HashEngine(LARGE, LARGE.whole))
+    service = DraftService(settings, roster, None, served=served, memory=memory, fetcher=None)
+    layers.hold(4)
+    with memory.shared_with(layers):
+        alone = layers.kv_bytes
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(service.run, SimpleNamespace(found=found, placement=SimpleNamespace(gpu="")))
+            await trio.sleep(1)
+            assert (service.guessing().nodes, service.warnings) == ((node_id(1),), ())
+            assert layers.kv_bytes <= alone - 200 * MB
+
+            layers.hold(8)
+            await trio.sleep(1)
+            assert (service.guessing().nodes, engines[0].health().alive, memory.left_bytes) == ((), False, 100 * MB)
+            assert "--capacity-mb" in service.warnings[0]
+
+            layers.hold(4)
+            await trio.sleep(LONGEST_PAUSE_S)
+            assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), ())
+            nursery.cancel_scope.cancel()
