@@ -30,8 +30,10 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
 from meshd.models.store import ModelStore
 from meshd.signals import Signal
-from meshd.vocabulary import MAX_MODELS, Advert, NodeId, Offer
+from meshd.vocabulary import MAX_MODELS, Advert, NodeId, NodeStatus, Offer
 
+SPARE_S: Final = 0.5  # between looks whether the room still has a model
+_GONE: Final = (NodeStatus.DEAD, NodeStatus.LEFT)
 CONFLICT_S: Final = 0.5  # between looks for a namesake; two in a row must agree
 
 
@@ -231,8 +233,18 @@ class ModelHosts:
         elif not self._all:
             empty = self._add(replace(self._config, model=None))
             empty.serving.refusal = f"{host.name} was unloaded; `meshd run MODEL` loads a model"
-            self._nursery.start_soon(empty.run, trio.sleep_forever)
+            self._nursery.start_soon(empty.run, partial(self._stand_by, empty))
         self.changed.emit()
+
+    async def _stand_by(self, empty: ModelHost) -> None:
+        """Show this device's memory while the room has no model. An election for one would wait for it in vain."""
+        while True:
+            members = self._roster.directory.members.values()
+            spare = not any(each.advert.offers for each in members if each.state not in _GONE)
+            if spare != empty.serving.spare:
+                empty.serving.spare = spare
+                self.changed.emit()
+            await trio.sleep(SPARE_S)
 
     async def _serve(self, host: ModelHost, *, fatal: bool) -> None:
         try:

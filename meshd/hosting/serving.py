@@ -74,6 +74,7 @@ class ServingService:
         self._trouble = ""
         self._meet_from = 0.0  # earliest time to request the model from neighbours
         self.refusal = ""  # why it has stopped for good
+        self.spare = False  # it has stopped, but its memory is there for the room's next model
         self.warnings: tuple[str, ...] = ()
         self.pull: tuple[str, float] | None = None  # the stage and progress of a running pull
         self._found = trio.Event()
@@ -97,7 +98,7 @@ class ServingService:
     @property
     def capability(self) -> Capability:
         """What the advert shows of this device."""
-        if self.lacking or self.refusal:
+        if self.lacking or (self.refusal and not self.spare):
             return Capability()
         return (
             self.replica.capability if self.replica else Capability(self.placement.device, self.placement.capacity_mb)

@@ -46,6 +46,18 @@ async def test_one_order_spreads_a_model_that_no_device_holds_and_it_outlives_th
 
 
 @story
+async def test_a_room_whose_last_model_was_removed_still_shows_its_memory(script):
+    n1, n2 = await room_of(script, 90, 90)
+    for _ in range(2):
+        await administer(n1, "load", model=flag(A), room=True)
+        await script.answered(n2, A)
+        await administer(n1, "unload", model="hash:12", room=True)
+        await trio.sleep(5.0)
+        peers = await call(n1, "/mesh/peers")
+        assert [(each["models"], each["capacity_mb"]) for each in (peers["self"], *peers["peers"])] == [([], 90)] * 2
+
+
+@story
 async def test_settings_and_orders_for_one_node_limit_who_takes_part(script):
     n1, n2 = await room_of(script, 300, 300)
     await administer(n1, "load", model=flag(2), room=False)
