@@ -24,6 +24,7 @@ from meshd.doctor.finding import Documents
 from meshd.doctor.layers import arriving, hangs_on, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
+from meshd.inference.load_progress import overall
 from meshd.routing.splits import can_split
 from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
 
@@ -220,7 +221,7 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
             {
                 "name": name(member),
                 "layers": member.advert.offer.loading.layers.json(),
-                "progress": round(member.advert.offer.loading.progress, 3),
+                "progress": round(overall(member.advert.offer.loading), 3),
             }
             for member in serving
             if member.advert.offer.loading is not None
@@ -249,8 +250,7 @@ def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:
         if member.state is not NodeStatus.ALIVE or member.incompatible is not None:
             continue
         if advert.offer.loading is not None:
-            progress = 1.0 if advert.offer.loading.stage == "proving" else advert.offer.loading.progress
-            found.append({"layers": advert.offer.loading.layers.json(), "progress": progress})
+            found.append({"layers": advert.offer.loading.layers.json(), "progress": overall(advert.offer.loading)})
         elif advert.offer.layers is not None and not advert.draining and member.admitted is None:
             found.append({"layers": advert.offer.layers.json(), "progress": 1.0})
     return found
@@ -489,7 +489,7 @@ class RoomDocument:
         self._made: dict[tuple[str, bool], tuple[float, bytes]] = {}
 
     def body(self, digest: str = "", *, events: bool) -> bytes:
-        """JSON: ``t, status, peers, hive, other_hives, room_models, routing, findings, what_if``, and the ``events``."""
+        """Return the document as JSON, with or without the latest ``events``."""
         now = trio.current_time()
         self._made = {key: made for key, made in self._made.items() if now - made[0] < FRESH_S}
         if (digest, events) not in self._made:
@@ -503,6 +503,7 @@ class RoomDocument:
         peers, routing = peers_json(members_of(models, hive["digest"] or "")), node.routing(None)
         others = [hive_json(*view_of(models, other["digest"]), other["digest"]) for other in hive["others"]]
         listed = self._on_demand.rows() if self._on_demand else []
+        names = {each["model"] for each in (hive, *others) if each["model"]} | {row["name"] for row in listed}
         documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others, listed=listed)
         return {
             "t": t,
@@ -511,6 +512,7 @@ class RoomDocument:
             "hive": hive,
             "other_hives": others,
             "room_models": listed,
+            "typed_names": self._on_demand.shown_names(sorted(names)) if self._on_demand else {},
             "routing": routing,
             "findings": [finding.json() for finding in diagnose(documents)],
             "what_if": hangs_on(documents),

@@ -90,6 +90,7 @@ class Rig:
     engine: Any = None
     pass_on: Any = None
     vision: Any = None
+    on_demand: Any = None
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     routes: list[Route] = field(default_factory=list)  # beyond the application's own
     calls: list[str] = field(default_factory=list)
@@ -124,7 +125,9 @@ def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None 
     ready: Queue[tuple[HttpServer, trio.lowlevel.TrioToken] | BaseException] = Queue()
 
     async def main() -> None:
-        server = HttpServer(App(rig.node(), guards, more_routes=rig.routes), await listen([LOOPBACK]), limits)
+        server = HttpServer(
+            App(rig.node(), guards, more_routes=rig.routes, on_demand=rig.on_demand), await listen([LOOPBACK]), limits
+        )
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
             ready.put((server, trio.lowlevel.current_trio_token()))

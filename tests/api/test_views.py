@@ -72,16 +72,23 @@ def test_a_room_with_a_gap_says_which() -> None:
 
 def test_layers_on_their_way_are_told_apart_from_missing_ones() -> None:
     told = hive(
-        member(node(1), "n1", None, loading=Loading(LayerRange(0, 10), "loading", 0.5)),
+        member(node(1), "n1", None, loading=Loading(LayerRange(0, 10), "checking", 0.25)),
         member(node(2), "n2", (10, 15), admitted=None),
-        member(node(5), "n5", None, loading=Loading(LayerRange(15, 20), "proving", 0.0)),
+        member(node(5), "n5", None, loading=Loading(LayerRange(15, 20), "proving", 0.4)),
         member(node(3), "n3", None, loading=Loading(LayerRange(20, 25), "loading", 0.5), digest="d2"),
         member(node(4), "n4", None, loading=Loading(LayerRange(20, 25), "loading", 0.5), state=NodeStatus.SUSPECT),
     )
     assert told["status"] == "broken: layers 0..30 missing"
-    assert told["arriving"] == [{"layers": [0, 20], "progress": 0.75}]
-    assert told["summary"] == "broken: layers 20..30 missing; layers 0..20 loading, 75 %"
+    assert told["arriving"] == [{"layers": [0, 20], "progress": 0.73}]
+    assert told["summary"] == "broken: layers 20..30 missing; layers 0..20 loading, 73 %"
     assert hive(member(node(1), "n1", (0, 30)))["summary"] == "healthy (no redundancy)"
+
+
+def test_progress_does_not_fall_when_a_load_enters_its_next_stage() -> None:
+    steps = [("claimed", 0), ("loading", 0), ("fetching", 1), ("checking", 0), ("loading", 0.2), ("proving", 0)]
+    told = [hive(member(node(1), "n1", None, loading=Loading(LayerRange(0, 30), *step))) for step in steps]
+    for part in ("loading", "arriving"):
+        assert [each[part][0]["progress"] for each in told] == [0, 0, 0.4, 0.4, 0.75, 0.95]
 
 
 def test_two_of_everything_is_healthy() -> None:
@@ -134,7 +141,7 @@ def test_what_else_a_hive_tells() -> None:
         member(node(7), "n7", (0, 4), digest="d2", model="big", state=NodeStatus.DEAD),
     )
     assert told["jammed"] == ["pi~0000"]
-    assert told["loading"] == [{"name": "n3", "layers": [0, 15], "progress": 0.25}]
+    assert told["loading"] == [{"name": "n3", "layers": [0, 15], "progress": 0.1}]
     assert told["not_admitted"] == [
         {"name": "n4", "reason": "residual off by 12 %"},
         {"name": "n5", "reason": "not probed yet"},

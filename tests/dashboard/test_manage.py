@@ -1,17 +1,22 @@
 """The Models and Devices dialogs over a node of fakes."""
 
 import json
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from meshd.api.app import Route
 from meshd.api.guards import Access, ApiKey, Guards, Right
 from meshd.api.message import json_response
-from tests.api.rig import Rig, served
+from meshd.directory import Directory
+from meshd.vocabulary import Health
+from tests.api.rig import Rig, member, served
 from tests.api.test_admin_device import TwoNodes
 from tests.api.test_admin_search import searching
 from tests.dashboard.browser import until
 from tests.dashboard.steps import confirming, room_is, shows
+from tests.fakes.chain import N1, N2
 
 pytestmark = pytest.mark.browser
 
@@ -62,6 +67,22 @@ def test_a_device_is_drained_after_a_confirmation_and_an_old_one_says_why_not(br
         page.click("[aria-label='Restart older']")
         shows(page, "#devices-said", "older runs an older meshd (0.1.0)")
         assert (nodes.done, page.violations()) == (["drain n2"], [])
+        page.close()
+
+
+def test_a_device_that_steps_back_and_a_models_typed_name_are_shown(browser):
+    busy = replace(member(N2, "n2", (15, 30)), health=Health(jammed=True, yielding=True))
+    rig = Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15)), busy]))
+    rig.on_demand = Mock(rows=list, shown_names=lambda names: dict.fromkeys(names, "short"))
+    with served(rig) as url:
+        page = browser.page(url)
+        room_is(page, "ready")
+        assert [page.text(each) for each in ("#model-name", ".node[data-state=yielding] .facts")] == [
+            "short",
+            "steps back",
+        ]
+        page.click("#devices-open")
+        shows(page, "#device-list", "steps back for its owner")
         page.close()
 
 

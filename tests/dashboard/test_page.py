@@ -161,8 +161,8 @@ def test_everything_that_can_be_clicked_has_a_name_and_is_reached_by_keyboard(pa
 
 def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
     halves = [
-        member(N1, "n1", None, loading=Loading(LayerRange(0, 15), "loading", 0.3)),
-        member(N2, "n2", None, loading=Loading(LayerRange(15, 30), "loading", 0.5)),
+        member(N1, "n1", None, loading=Loading(LayerRange(0, 15), "fetching", 0.75)),
+        member(N2, "n2", None, loading=Loading(LayerRange(15, 30), "checking", 1 / 3)),
     ]
     chain = FakeChain(tuple(b"at last"), error=StageUnavailable([LayerRange(0, 30)], progress=0.4))
     rig = Rig(chain, directory=Directory(N1).replace(halves), facts=NodeFacts(state="loading", name="n1"))
@@ -172,6 +172,7 @@ def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
         assert page.text("#hive") == "layers 0..30 loading, 40 %"
         assert page.js("document.body.dataset.room") == "loading"
         assert page.text("#notice b") == "Loading, 40 %"
+        assert page.text("#nodes .facts") == "loading, 30 %"
         assert page.text("#coverage") == "loading, 40 %"
         assert "are loading, 40 %" in page.text("#finding-list")
         assert page.js("document.querySelectorAll('#finding-list [data-severity=error]').length") == 0
@@ -188,7 +189,8 @@ def test_a_device_that_is_being_checked_is_not_back_at_0_percent(browser: Browse
     with served(Rig(directory=Directory(N1).replace([proving]), facts=NodeFacts(state="proving", name="n1"))) as url:
         page = browser.page(url)
         room_is(page, "loading")
-        assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, almost done", "being checked"]
+        assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, 95 %", "being checked"]
+        assert page.text("#hive") == "layers 0..30 loading, 95 %"
         page.close()
 
 

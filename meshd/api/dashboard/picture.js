@@ -8,7 +8,7 @@ import { byName, isBlocked, layersOf, shownName, stateOf, STATES, symbolOf } fro
 
 const ROOMY = 3; // more rows or columns than this get small cards
 const MAX_LINKS = 60; // more lines than this are a blur
-const LOADS = { claimed: "about to load", proving: "being checked" }; // their progress starts again at 0
+const LOADS = { claimed: "about to load", proving: "being checked" };
 let view = null;
 let answer = null;
 
@@ -57,12 +57,15 @@ function fillCard({ firstElementChild: card }, device) {
   card.dataset.state = state;
   card.dataset.hop = Boolean(hop);
   card.title = device.node_id === view.self ? `${device.name}, which serves this page` : device.name;
-  card.style.setProperty("--progress", state === "loading" && device.loading.stage !== "proving" ? device.loading.progress : 1);
+  card.style.setProperty("--progress", progressOf(device));
   patch(card.querySelector(".orb"), [icon(symbolOf(device))]);
   say(card.querySelector("b"), device.name);
   say(card.querySelector(".layers"), layersOf(device) ? `layers ${range(layersOf(device))}` : "");
   say(card.querySelector(".facts"), device.beacon_only ? "beacon only" : (pick(STATES, state, null) ?? caption(device, hop)));
 }
+
+// Of the whole load. The device's own figure starts again with each stage.
+const progressOf = (device) => view.hive.loading.find(({ name }) => name === device.name)?.progress ?? 0;
 
 // A step may compute several tokens, so a hop's time is shown only as its share of the route's.
 const timeOf = (hops) => hops.reduce((sum, hop) => sum + hop.compute_ms + hop.wire_ms, 0);
@@ -70,10 +73,9 @@ const timeOf = (hops) => hops.reduce((sum, hop) => sum + hop.compute_ms + hop.wi
 // The one fact that matters most about a live device.
 function caption(device, hop) {
   const health = device.status;
-  if (device.loading) return pick(LOADS, device.loading.stage, `${device.loading.stage}, ${percent(device.loading.progress)}`);
+  if (device.loading) return pick(LOADS, device.loading.stage, `loading, ${percent(progressOf(device))}`);
   if (hop && answer.running) return "answering";
   if (device.one_way) return "one-way link";
-  if (health.yielding) return "owner first";
   if (health.jammed) return "too busy";
   if (health.temp_c >= 85) return `hot, ${Math.round(health.temp_c)} °C`;
   if (health.on_ac === false) return `battery ${health.battery_pct ?? "?"} %`;
