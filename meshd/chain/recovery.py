@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Final, Protocol
 
 from meshd.chain.messages import MAX_HOPS, LossReason
-from meshd.directory import Directory, Member
+from meshd.directory import Directory, Member, allowance_s
 from meshd.routing.candidates import missing as uncovered
 from meshd.routing.planner import Planner
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route
@@ -51,7 +51,11 @@ class Replicas(Protocol):
         ...
 
     def expected_s(self, route: Route, rows: int) -> float:
-        """Return the advertised time for ``rows`` rows through ``route``; 0 if unknown."""
+        """Return the advertised time for ``rows`` rows through ``route``, and its way between sites; 0 if unknown."""
+        ...
+
+    def far_ms(self, node: NodeId) -> float:
+        """`Member.far_ms`."""
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None: ...
@@ -231,11 +235,11 @@ class HopLiveness:
     """Failure detector for hops: when each watched node was last heard, or its watch began.
 
     Silence means death only for a node that was heard before or must be reached from here (``direct``). Other hops are reported
-    by their neighbours.
+    by their neighbours. A far node may be silent for its `allowance_s` longer.
     """
 
-    def __init__(self, self_id: NodeId) -> None:
-        self._self = self_id
+    def __init__(self, self_id: NodeId, far_ms: Callable[[NodeId], float]) -> None:
+        self._self, self._far_ms = self_id, far_ms
         self._heard: dict[NodeId, float] = {}
         self._reached: set[NodeId] = set()
 
@@ -268,7 +272,7 @@ class HopLiveness:
         """Return when a silent ``node`` counts as dead."""
         if node == self._self or node not in self._reached:
             return math.inf
-        return self._heard[node] + SILENCE_S
+        return self._due(node) + SILENCE_S
 
     def reached(self, node: NodeId) -> bool:
         """Whether this node has heard ``node`` itself."""
@@ -276,7 +280,10 @@ class HopLiveness:
 
     def quiet(self, node: NodeId, now: float) -> bool:
         """True when a PING has gone unanswered."""
-        return node != self._self and node in self._heard and now >= self._heard[node] + QUIET_S
+        return node != self._self and node in self._heard and now >= self._due(node) + QUIET_S
+
+    def _due(self, node: NodeId) -> float:
+        return self._heard[node] + allowance_s(self._far_ms(node))
 
 
 # --- choosing replacements --------------------------------------------------------------------------------------------
@@ -553,7 +560,7 @@ class DirectoryReplicas:
         return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
 
     def expected_s(self, route: Route, rows: int) -> float:
-        total_ms = 0.0
+        total_ms = self._directory().crossing_ms(hop.node_id for hop in route)
         for hop in route:
             member = self._directory().get(hop.node_id)
             if member is None:
@@ -562,6 +569,9 @@ class DirectoryReplicas:
             per_layer = claim.layer_ms_1 if rows == 1 else claim.layer_ms_64 * max(1.0, rows / 64.0)
             total_ms += per_layer * len(hop.layers)
         return total_ms / 1000.0
+
+    def far_ms(self, node: NodeId) -> float:
+        return self._directory().far_ms(node)
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
         self._planner.penalise(node, reporter=reporter, now=now)

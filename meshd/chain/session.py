@@ -129,7 +129,7 @@ class Session:
         self._steps = StepBuilder(session, self_id, request, digest, num_layers)
         self.pipeline = Pipeline(self._steps, speculation or Speculation())
         self._replacements = ReplacementPolicy(self_id, replicas)
-        self._liveness = HopLiveness(self_id)
+        self._liveness = HopLiveness(self_id, replicas.far_ms)
         self._timings = HopTimings()
         self._tickets: dict[NodeId, int] = {}
         self._ticket = 0

@@ -49,6 +49,9 @@ class Holders:
     def expected_s(self, route: Route, rows: int) -> float:
         return 0.0
 
+    def far_ms(self, node):
+        return 0.0
+
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None: ...
 
 

@@ -2,10 +2,11 @@
 
 from dataclasses import replace
 
+from meshd.chain.recovery import DirectoryReplicas, HopLiveness
 from meshd.copies.placement import standbys
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.splits import RequestShape
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import Hop, LayerRange
 from tests.routing.rooms import DIGEST, member, node, room, without
 
 FRONT, BACK, WHOLE = (0, 15), (15, 30), (0, 30)
@@ -61,6 +62,17 @@ def test_replicas_share_an_answer_only_within_a_site():
     long_prompt = RequestShape(prompt_len=4000, max_tokens=8, chunk_rows=64)
     assert taken(room(*lanes), 5, work=long_prompt) == {(1, 2, 3)}
     assert taken(room(*lanes[:2], far(lanes[2])), 5, work=long_prompt) == {(1, 2)}
+
+
+def test_an_answer_waits_longer_for_a_far_hop():
+    directory = room(member(1, FRONT), member(2, BACK), far(member(3, BACK), far_ms=250.0))
+    replicas = DirectoryReplicas(BanditPlanner(seed=1), lambda: directory, DIGEST)
+    liveness = HopLiveness(node(1), replicas.far_ms)
+    for number in (2, 3):
+        liveness.watch(node(number), 0.0, direct=True)
+    assert [liveness.quiet(node(number), 1.0) for number in (2, 3)] == [True, False]
+    assert [liveness.dead_at(node(number)) for number in (2, 3)] == [1.5, 2.5]
+    assert [replicas.expected_s((Hop(node(number), LayerRange(*BACK)),), 1) for number in (2, 3)] == [0.015, 0.265]
 
 
 def test_replacements_and_standbys_are_near_ones_while_there_are_any():
