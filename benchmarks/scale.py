@@ -1,8 +1,9 @@
-"""Large rooms in two places: membership in the simulator, and what one node computes for a room of that size.
+"""Large rooms: membership in the simulator, and what one node computes for a room of that size.
 
-The simulated rooms (``SCALE_ROOMS``, 50,100,200) run the real gossip core, 40 ms apart with 1 % loss. They begin with all
-members known, and are watched once the sites have their names. The other rows (``SCALE_NODES``, 100,400,1000) time one node's
-pure code on this processor: a new directory, which follows every change of any advert; a plan for all; the search for routes.
+The simulated rooms run the real gossip core with 1 % loss: on one LAN (``SCALE_LANS``, 100,400), and in two sites that are 40 ms
+apart (``SCALE_SITES``, 100). They begin with all members known, and are watched once the sites have their names. The other rows
+(``SCALE_NODES``, 100,400,1000) time one node's pure code on this processor: a new directory, which follows every change of any
+advert; a plan for all devices, and for one newcomer; the search for routes.
 """
 
 from __future__ import annotations
@@ -27,27 +28,31 @@ from tests.election.specs import hash_spec
 from tests.sim.gossip_net import SimNet, Vpn, node_id
 
 SETTLE_S = 5.0
-WATCHED_S = 20.0
+WATCHED_S = 15.0
 
 
 def run() -> None:
     recorder = Recorder("scale")
     for size in _sizes("SCALE_NODES", "100,400,1000"):
         recorder.row(members=size, **_one_node(size))
-    for size in _sizes("SCALE_ROOMS", "50,100,200"):
-        began = time.process_time()
-        recorder.row(members=size, **_room(size), simulated_in_s=time.process_time() - began)
+    for sites, sizes in ((2, _sizes("SCALE_SITES", "100")), (1, _sizes("SCALE_LANS", "100,400"))):
+        for size in sizes:
+            began = time.process_time()
+            recorder.row(members=size, sites=sites, **_room(size, sites), simulated_in_s=time.process_time() - began)
 
 
 def _sizes(variable: str, default: str) -> list[int]:
     return [int(word) for word in os.environ.get(variable, default).split(",") if word]
 
 
-def _room(size: int) -> dict[str, Any]:
-    net = SimNet(seed=1, health=True, vpn=Vpn())
+def _room(size: int, sites: int) -> dict[str, Any]:
+    net = SimNet(seed=1, health=True, vpn=Vpn(sites) if sites > 1 else None)
+    net.faults.loss = 0.0 if net.vpn else Vpn().loss
     net.start_settled(size)
-    names = [min(map(node_id, range(site, size, 2))) for site in (0, 1)]
-    named_s = net.run_until(lambda: all(net.core(i).advert.site == names[i % 2] for i in range(size)), 600, step_s=1)
+    names = [min(map(node_id, range(site, size, sites))) if net.vpn else "" for site in range(sites)]
+    named_s = net.run_until(
+        lambda: all(net.core(i).advert.site == names[i % sites] for i in range(size)), 600, step_s=1
+    )
     net.run(SETTLE_S)
     before = _sent_bytes(net)
     net.run(WATCHED_S)

@@ -10,7 +10,7 @@ second site, the members whose distance is still open are pinged at once (the *s
 
 from __future__ import annotations
 
-from itertools import islice
+from heapq import nsmallest
 from typing import Final
 
 from meshd.gossip.member import Record
@@ -38,10 +38,10 @@ class Sites:
             self._room.timers.set_earlier(("survey", None), now + _ROUND_PERIODS * self._room.settings.period_s)
 
     def timer(self, now: float) -> None:
-        """Ping some members whose distance is open, and name the site anew."""
+        """Ping some members whose distance is open, and name the site anew. The lowest ids go first, so the first name stays."""
         room = self._room
         unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _TRIES)
-        for record in islice(unknown, _SURVEYED):
+        for record in nsmallest(_SURVEYED, unknown, key=lambda r: r.node_id):
             record.surveyed += 1
             seq = room.rng.randrange(1, 1 << 32)
             self._pings[seq] = record.node_id, now
