@@ -221,7 +221,7 @@ class LlamaStage:
             sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
         self._cost = TokenCost(max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes)
-        planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end)) if facts.survey else 0
+        planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
         self._state_bytes = (sessions + _SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
