@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
+from meshd.client import RequestFailed
 from meshd.identity.mesh_key import KeyRing, MeshKey, save
 from meshd.inference.hash_engine import reference
 from tests.models.tiny_gguf import tiny_gguf
@@ -55,6 +56,14 @@ def list_a_model_beside_a_released_node(room):
         assert [model["model"] for model in old.get("/status")["models"]] == ["hash:30", "hash:2"]
 
 
+def ask_for_a_schema_beside_a_released_node(room):
+    body = {"model": "hash:30", "guided_choice": ["yes", "no"]}
+    with room.client("n2", "n1") as both, room.client("n2") as old:
+        assert both.ask(PROMPT, **body)["text"] in ("yes", "no")
+        with pytest.raises(RequestFailed, match=r"guided_choice .* is not supported"):
+            old.ask(PROMPT, **body)
+
+
 def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(released):
     save(released / "key", KeyRing((MeshKey.generate(),)))
     upgraded = threading.Event()
@@ -90,6 +99,7 @@ def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(r
                     room.start(name)
                     room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
                     if name == "n1":
+                        ask_for_a_schema_beside_a_released_node(room)
                         list_a_model_beside_a_released_node(room)
             finally:
                 upgraded.set()

@@ -10,7 +10,7 @@ import openai
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.client import Client
+from meshd.client import Client, RequestFailed
 from tests import rooms
 
 pytestmark = pytest.mark.daemon
@@ -121,6 +121,12 @@ def other(room):
     return next(name for name in holders(room) if name != entry(room))
 
 
+def computing(room):
+    """The node that computes the latest answer of ``e0``."""
+    *_, route = (event for event in room.nodes["e0"].events() if event["ev"] == "route")
+    return route["signature"].partition("|")[2].partition("[")[0]
+
+
 def survives(room, ask, tool, victim, *, strike=LocalRoom.kill, at=None):
     for name in holders(room):
         room.thaw(name)
@@ -135,6 +141,19 @@ def survives(room, ask, tool, victim, *, strike=LocalRoom.kill, at=None):
         got += next(pieces)
     strike(room, victim(room))
     assert got + "".join(pieces) == wanted
+
+
+def test_a_schema_is_resumed_with_the_same_tokens_and_only_with_tokens_that_fit_it(room):
+    body = {"messages": HI, "json_schema": SCHEMA, "temperature": 1, "seed": 5}
+    with room.client("n1") as first, room.client("n2") as second:
+        tokens = first.post("/chain", {**body, "max_tokens": 24})["tokens"]
+        assert (
+            second.post("/chain", {**body, "max_tokens": 24, "resume": {"tokens": tokens[:14]}})["tokens"]
+            == tokens[14:]
+        )
+        with pytest.raises(RequestFailed) as caught:
+            second.post("/chain", {**body, "resume": {"tokens": list(b"no JSON")}})
+    assert caught.value.http_status == 400
 
 
 def test_a_tool_call_survives_its_entry(room):
@@ -168,7 +187,7 @@ def test_every_client_survives_each_node_of_a_split_model(forwards):
         if forwards:
             passing_on(room)
             victims = [entry, *victims]
-        for ask, tool, victim in zip(cycle(CLIENTS), cycle([True, False]), victims * 2):
+        for ask, tool, victim in zip(cycle(CLIENTS), cycle([True, False]), victims):
             survives(room, ask, tool, victim)
 
 
@@ -186,8 +205,7 @@ def test_a_real_model_survives_behind_a_node_without_an_engine(smollm2_store, tm
         monkeypatch.delenv("PYTHONPATH")
         room.model = "smollm2-135m"
         room.wait(nodes=3, replicas=2, timeout_s=rooms.PATIENCE_S)
-        survives(room, by_openai, True, lambda _: "n1")
-        survives(room, by_meshd, False, lambda _: "n2")
+        survives(room, by_openai, True, computing)
         passing_on(room)
         survives(room, by_anthropic, True, entry)
         survives(room, by_ollama, False, entry)

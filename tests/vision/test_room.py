@@ -36,11 +36,16 @@ def files(request, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def room(files):
+def store(files):
     state = files[0].parent / "state"
     pulled = meshd("pull", str(files[0]), "--state-dir", str(state))
     assert pulled.returncode == 0, pulled.stderr
-    with LocalRoom("tiny", store=state / "models", common=["--threads", "1"]) as room:
+    return state / "models"
+
+
+@pytest.fixture(scope="module")
+def room(store):
+    with LocalRoom("tiny", store=store, common=["--threads", "1"]) as room:
         for name, layers in NODES.items():
             room.add(name, "--layers", layers, "--capacity-mb", "600")
             room.store = None
@@ -95,8 +100,8 @@ def test_a_photo_of_48_megapixels_is_answered_by_way_of_another_node(room):
 
 
 @pytest.mark.soak
-def test_a_forwarded_answer_about_a_picture_goes_on_at_another_entry(files, room):
-    with LocalRoom("tiny", store=files[0].parent / "state" / "models", common=["--threads", "1"]) as pair:
+def test_a_forwarded_answer_about_a_picture_goes_on_at_another_entry(store):
+    with LocalRoom("tiny", store=store, common=["--threads", "1"]) as pair:
         passing_on(filled(pair, ["0..8"] * 2, "--capacity-mb", "600"))
         ask = {"prompt": None, "messages": [question(7)], "max_tokens": 150, "temperature": 1.0, "seed": 5}
         with pair.client("e0") as client:
