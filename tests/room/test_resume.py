@@ -1,6 +1,8 @@
 """The official clients at a node that passes requests on, while the other nodes are killed or frozen."""
 
 import json
+from contextlib import closing
+from http.client import HTTPConnection
 from itertools import cycle
 
 import anthropic
@@ -109,7 +111,10 @@ def sees_all(room, name):
 
 
 def in_flight(room, name):
-    return httpx.get(f"{room.nodes[name].url}/status", trust_env=False).json()["in_flight"]
+    """Without httpx, whose start takes so long on a busy machine that the answer could end meanwhile."""
+    with closing(HTTPConnection(room.nodes[name].http, timeout=10)) as connection:
+        connection.request("GET", "/status")
+        return json.load(connection.getresponse())["in_flight"]
 
 
 def entry(room):
