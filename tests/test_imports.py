@@ -27,7 +27,7 @@ PURE = [
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",
         "chain.": "context places messages session steps timing hop hops recovery request transcript guide"
-        " drafts pass_costs pipeline",
+        " drafts head_drafts pass_costs pipeline",
         "copies.": "messages placement pacing catalog",
         "api.": "truncation",
         "api.dialects.": "request reply anthropic ollama responses",
