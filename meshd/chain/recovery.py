@@ -552,10 +552,10 @@ class DirectoryReplicas:
         if member is None:
             return False
         if member.health.yielding and (layers := member.advert.offer.layers) is not None:
-            others = (
-                each.advert.offer.layers for each in self._directory().holders(self._digest) if not each.last_resort
-            )
-            if not uncovered(list(filter(None, others)), layers):
+            alive = (each for each in self._directory().holders(self._digest) if each.state is NodeStatus.ALIVE)
+            if not uncovered(
+                filter(None, (each.advert.offer.layers for each in alive if not each.health.yielding)), layers
+            ):
                 return True
         return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
 

@@ -123,9 +123,14 @@ class LocalRoom:
             *self.common,
             *node.flags,
         ]
+        variables = {
+            "MESHD_YIELD": "false",
+            **os.environ,
+            "PYTHONUNBUFFERED": "1",
+        }  # or they would yield to the clients
         with node.log.open("ab") as out:
             node.process = subprocess.Popen(  # noqa: S603  # our own interpreter with our own arguments
-                command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, env={**os.environ, "PYTHONUNBUFFERED": "1"}
+                command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, env=variables
             )
         node.starts += 1
 

@@ -42,6 +42,7 @@ def test_an_answer_leaves_only_for_a_node_that_does_not_yield():
     assert moved(lanes(1, 1)) is None
     assert moved(lanes(2, 1, 2)) is None
     assert moved(lanes(3, 1, 2), standby=2) == routing.node(3)
+    assert moved(routing.change(lanes(3, 1, 2), 3, health=Health(jammed=True))) == routing.node(3)
 
 
 def test_the_next_turn_does_not_return_to_a_node_that_yields():
