@@ -201,7 +201,7 @@ class _PoolingContext:
         options.n_ctx, options.n_batch, options.n_ubatch = tokens, at_once, at_once
         options.n_seq_max, options.kv_unified = sequences, True
         options.embeddings, options.pooling_type = True, POOLING_TYPES[spec.pooling]
-        if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library._flash_attention`
+        if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library.flash_attention`
             options.flash_attn_type = 0
         if bias is not None:  # keep a reference to the callback: the library holds only its address
             options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(bias.see)
