@@ -192,7 +192,7 @@ class Segment:
             self.pool.added(sequences)
         if out is None:
             raise Busy("full: no room for the keys and values of more tokens")
-        return out
+        return out[wanted] if wanted is not None and len(out) > sum(wanted) else out  # CogVLM's graph gives every row
 
     def _result_of(self, end: int) -> str:
         """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
