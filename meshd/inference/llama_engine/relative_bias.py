@@ -2,6 +2,8 @@
 
 Each head has a learned value for each distance between two tokens. Distances share 32 buckets, as in T5 (Raffel et al., 2020):
 half for each direction, exact up to 8, and logarithmic up to 128.
+
+The same callback gives the model its exact GELU. The library's approximation is close enough for BERT, but not for this model.
 """
 
 from __future__ import annotations
@@ -13,11 +15,13 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import Array, function
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _EXACT, _HALF = 8, 16
 _SCORES: Final = b"kq-"  # the library's name for a layer's products of queries and keys
+_ACTIVATION: Final = b"ffn_gelu-"
+_UNARY_OPERATORS: Final = 20  # the library has at least so many
 
 
 class RelativeBias:
@@ -30,6 +34,8 @@ class RelativeBias:
         self._name, self._size = function("get_name", ctypes.c_char_p, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
         self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        name_of = function("unary_op_name", ctypes.c_char_p, ctypes.c_int)
+        self._exact_gelu = next(number for number in range(_UNARY_OPERATORS) if name_of(number) == b"GELU_ERF")
 
     def begin(self, tokens: int) -> None:
         """Get ready for a text of this length."""
@@ -43,7 +49,10 @@ class RelativeBias:
     def see(self, node: int, ask: bool, _data: int) -> bool:
         """The library asks whether a node is wanted, and shows it once it is computed."""
         if ask:
-            return bool(self._name(node).startswith(_SCORES))
+            name = self._name(node)
+            if name.startswith(_ACTIVATION) and tensors_are_known():
+                GgmlTensor.from_address(node).op_params[0] = self._exact_gelu
+            return bool(name.startswith(_SCORES))
         heads, tokens, _ = self._bias.shape
         keys, rest = divmod(self._size(node), 4 * heads * tokens)  # the library pads them
         if keys >= tokens and not rest:
