@@ -23,6 +23,7 @@ from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import WorkerRoom
 from tests.docs.architectures import documented, verdict_of
+from tests.inference.forked_worker import ForkedChild
 from tests.inference.llama.exactness import assert_exact
 from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.library_ggufs import library_ggufs
@@ -94,8 +95,10 @@ def test_each_kind_of_cache_survives_the_kill_of_a_daemon(sources, tmp_path, nam
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", SERVED)
-def test_it_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, name):
+def test_it_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, monkeypatch, name):
     """The pull, the workers, their probes and the chain are real. The nodes share this process, which is faster."""
+    monkeypatch.setattr("meshd.inference.worker.client.Child", ForkedChild)
+    monkeypatch.setattr("meshd.device.cores", lambda: 1)  # further threads would only wait for each other
     source = sources[name][-1]
     model = pull(str(source), ModelStore.under(tmp_path), record=record, quantised=True)
     spec, cut = model.spec, model.spec.boundaries(model.stride)[-2]
@@ -123,7 +126,8 @@ def test_it_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_
             await room.start()
             replica, *route = room.nodes
             request = GenerationRequest(tuple(IDS), 24, GREEDY, pinned=tuple(route))
-            answer = await room.ask(request, lambda count: count == 4 and room.kill(route[-1]))
+            victims = route[-1:]
+            answer = await room.ask(request, lambda count: count >= 4 and victims and room.kill(victims.pop()))
             assert [(lost.to_node, lost.exact) for lost in answer.finished.recoveries] == [(replica, True)]
             assert any("may change tokens" in each for each in engines[0].info.warnings) == (name in INEXACT)
             for engine in engines:
