@@ -23,6 +23,7 @@ from meshd.inference.worker import messages
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
+from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Stage
 from meshd.inference.worker.threads import ThreadGovernor
 
@@ -115,7 +116,9 @@ def _loop(
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
     )
-    return loop, loop.resize(config.kv_budget_bytes)
+    if config.draft_head_leaves:  # loads the head, if the budget can spare its memory
+        return loop, loop.resize(config.kv_budget_bytes)
+    return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 
 class _Progress:
