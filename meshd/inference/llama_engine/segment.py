@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -95,7 +96,9 @@ class Segment:
         windowed, layout = windowed_layers(metadata), layout_of(metadata, self.layers)
         blocks = [block for block, layer in enumerate(layout.blocks) if layer in windowed]
         if self._model.span == 1 and self.windows.take_over(self._context.nodes, blocks, prunes=name == "gemma4"):
-            return True
+            # The library may ignore the file's window. Then it saves these layers with the others, in an unknown form.
+            with suppress(EngineFailed):
+                return bool(self.widths)
         self.close()
         self.windows = None
         return False

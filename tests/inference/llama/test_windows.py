@@ -178,3 +178,13 @@ def test_a_node_that_keeps_all_tokens_exchanges_whole_pieces_and_refuses_others(
         np.testing.assert_array_equal(receiver.step(WHOLE, end - 5, IDS[end - 5 : end], session, 70), truth[-5:])
     with pytest.raises(BadTensor):
         ours.copy_to(theirs, WHOLE, WHOLE, END, "long")
+
+
+def test_a_window_that_the_library_ignores_drops_nothing_and_warns(model_of, monkeypatch):
+    """EXAONE 4 has one only with 64 layers."""
+    monkeypatch.setattr("tests.models.tiny_gguf._describe", lambda writer, *_: writer.add_sliding_window(SPAN))
+    model, front = model_of("exaone4"), LayerRange(0, 3)
+    stage = model.stage(front)
+    assert any("keep all tokens" in warning for warning in stage.measure())
+    rows = (read(each, each.state(front), IDS[:80], 70) for each in (stage, model.full_size(front)))
+    np.testing.assert_array_equal(*rows)
