@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
     from meshd.inference.llama_engine.stage import LlamaStage
 
-INEXACT: Final = ("grok", "minimax-m3", "plamo2")
+INEXACT: Final = ("grok", "minimax-m3")
 """Architectures whose last bits depend on the other sessions in the library's cache, even in a pass of their own."""
 
 

@@ -209,7 +209,8 @@ class LlamaStage:
         stored, facts = open_folder(folder), read_facts(folder)
         metadata, rules = facts.values, architecture_of(facts.values)
         self.checkpoints, self._uncut = bool(rules.recurrent), rules.uncut
-        self._attends = bool(attention_layers(metadata))
+        # For several sessions, the library writes PLaMo 2's states to the wrong place.
+        self._shares_passes = bool(attention_layers(metadata)) and metadata["general.architecture"] != "plamo2"
         self.packs = self.runs_ahead = not self.checkpoints
         self.layers, self.num_layers, self.dtype = layers, layer_count(metadata), facts.dtype
         self.hidden_size, self.vocab_size = int(stored.config["hidden_size"]), int(stored.config["vocab_size"])
@@ -397,9 +398,9 @@ class LlamaStage:
             # With recurrent layers the library would split and reorder sessions with different row counts. With no
             # other layers it splits any sessions whose numbers do not follow each other.
             for answer in answers:
-                if answer.n > 1 or not self._attends:
+                if answer.n > 1 or not self._shares_passes:
                     yield from self._few_at_once([answer])
-            answers = [answer for answer in answers if answer.n == 1 and self._attends]
+            answers = [answer for answer in answers if answer.n == 1 and self._shares_passes]
         yield from self._few_at_once(answers)
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
