@@ -1,6 +1,6 @@
 """Large rooms: membership in the simulator, and what one node computes for a room of that size.
 
-The simulated rooms run the real gossip core with 1 % loss: on one LAN (``SCALE_LANS``, 100,400), and in two sites that are 40 ms
+The simulated rooms run the real gossip core with 1 % loss: on one LAN (``SCALE_LANS``, 100,300), and in two sites that are 40 ms
 apart (``SCALE_SITES``, 100). They begin with all members known, and are watched once the sites have their names. The other rows
 (``SCALE_NODES``, 100,400,1000) time one node's pure code on this processor: a new directory, which follows every change of any
 advert; a plan for all devices, and for one newcomer; the search for routes.
@@ -35,7 +35,7 @@ def run() -> None:
     recorder = Recorder("scale")
     for size in _sizes("SCALE_NODES", "100,400,1000"):
         recorder.row(members=size, **_one_node(size))
-    for sites, sizes in ((2, _sizes("SCALE_SITES", "100")), (1, _sizes("SCALE_LANS", "100,400"))):
+    for sites, sizes in ((2, _sizes("SCALE_SITES", "100")), (1, _sizes("SCALE_LANS", "100,300"))):
         for size in sizes:
             began = time.process_time()
             recorder.row(members=size, sites=sites, **_room(size, sites), simulated_in_s=time.process_time() - began)

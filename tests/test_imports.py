@@ -21,8 +21,8 @@ PURE = [
         "": "vocabulary dtypes errors directory kv_budget",
         "links.": "frame multiplex interface codec fault",
         "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core"
-        " sightings beacons.messages",
-        "routing.": "candidates speedup splits stats hearsay policy bandit planner",
+        " sightings sites beacons.messages",
+        "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast",
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",
