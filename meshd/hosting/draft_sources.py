@@ -68,6 +68,7 @@ class DraftService:
         self._name = "" if config.draft in ("auto", "off") else config.draft  # of this node's own draft model
         self._model_id = self._name if is_hash_model(self._name) else ""  # as in `DraftInvite`, once it is known
         self._invited_to = ""  # another entry's, while this node has none
+        self._first_invited = trio.Event()
         self._loaded: LocalDrafter | None = None
         self._guesses: tuple[DraftModel, DraftPeers] | None = None  # if some draft model may serve this entry
         self._asked_at = trio.current_time()
@@ -100,6 +101,8 @@ class DraftService:
             if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
                 self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
                 nursery.start_soon(self._await_sibling, large, serving)
+            else:
+                await self._first_invited.wait()
             while True:
                 while not self._wanted or self._served.stage.loading is not None:
                     await trio.sleep(LOOK_S)
@@ -129,6 +132,7 @@ class DraftService:
         if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
             raise NotReady("this node has no such draft model")
         self._asked_at = trio.current_time()
+        self._first_invited.set()
         with trio.move_on_after(INVITE_S):
             while self._loaded is None and not self._trouble and self._wanted:
                 await trio.sleep(LOOK_S)
