@@ -4,6 +4,9 @@ The laptop's node and the busy program are pinned to one core, so the program is
 replica and the client are pinned to another. The program runs in the node's session, or in another, where Linux ignores nice
 values. An answer runs on the laptop when the program begins, and further ones follow. In the last case there is no replica.
 
+The program's share of its core is recorded beside its speed, since a virtual core's speed changes with its host's load. The
+speed alone is measured just before each case, while the replica computes the answers.
+
 ``YIELDING_MODEL`` is a GGUF file or a rehearsal model (default: SmolLM2 in Q8_0); ``YIELDING_CASES`` selects by name.
 """
 
@@ -19,6 +22,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from statistics import mean
 from typing import Any, NamedTuple
 
 from benchmarks import Recorder
@@ -28,14 +32,16 @@ from meshd.cli.local_room import LocalRoom
 from meshd.client import Client
 
 ASKED = {"prompt": "1, 2, 3, 4, 5, 6, 7, 8,", "max_tokens": 300, "temperature": 0, "drafts": False}
-SECONDS = 7
-BUSY = f"""
-import time
-began, rounds = time.monotonic(), [0] * {SECONDS}
-while (second := int(time.monotonic() - began)) < len(rounds):
-    sum(range(2000))
-    rounds[second] += 1
-print(*rounds)
+SECONDS = 8
+BUSY = """
+import sys, time
+began = time.monotonic()
+for second in range(1, int(sys.argv[1]) + 1):
+    rounds, used = 0, time.process_time()
+    while time.monotonic() < began + second:
+        sum(range(2000))
+        rounds += 1
+    print(rounds, time.process_time() - used)
 """
 
 
@@ -44,6 +50,13 @@ class Case(NamedTuple):
     own_session: bool
     entry: str
     replica: bool = True
+
+
+class Second(NamedTuple):
+    """What the busy program got done, and its share of the core."""
+
+    rounds: float
+    share: float
 
 
 CASES = {
@@ -66,14 +79,13 @@ def on_core(core: int) -> Iterator[None]:
         os.sched_setaffinity(0, before)
 
 
-def busy_rounds(core: int, *, own_session: bool) -> list[int]:
-    """What the busy program gets done in each second."""
+def busy(core: int, seconds: int, *, own_session: bool) -> list[Second]:
     with on_core(core):
-        shown = subprocess.check_output([sys.executable, "-S", "-c", BUSY], start_new_session=own_session)
-    return list(map(int, shown.split()))
+        shown = subprocess.check_output([sys.executable, "-S", "-c", BUSY, str(seconds)], start_new_session=own_session)
+    return [Second(*map(float, line.split())) for line in shown.splitlines()]
 
 
-def beside_answers(client: Client, core: int, case: Case, expected: list[int]) -> tuple[list[int], dict[str, Any]]:
+def beside_answers(client: Client, core: int, case: Case, expected: list[int]) -> tuple[list[Second], dict[str, Any]]:
     flowing, over = threading.Event(), threading.Event()
     arrivals: list[float] = []
 
@@ -96,12 +108,12 @@ def beside_answers(client: Client, core: int, case: Case, expected: list[int]) -
         try:
             flowing.wait(60)
             began = time.monotonic()
-            rounds = busy_rounds(core, own_session=case.own_session)
+            seconds = busy(core, SECONDS, own_session=case.own_session)
         finally:
             over.set()
         wrong = asking.result()
     tokens = [sum(began + second <= at < began + second + 1 for at in arrivals) for second in range(SECONDS)]
-    return rounds, {"wrong_answers": wrong, "tokens_by_second": tokens}
+    return seconds, {"wrong_answers": wrong, "tokens_by_second": tokens}
 
 
 def run() -> None:
@@ -116,15 +128,16 @@ def run() -> None:
         os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={folder}/none"  # the nodes leave this machine's sleep alone
         room.add("desk", "--no-yield")
         room.wait(timeout_s=120)
-        with room.client("desk") as client, ThreadPoolExecutor() as pool:
-            undisturbed = pool.submit(client.post, "/chain", ASKED)  # the other core is as busy as in the cases
-            alone = sum(busy_rounds(shared, own_session=True)) / SECONDS
-            expected = undisturbed.result()["tokens"]
         for name in os.environ.get("YIELDING_CASES", ",".join(CASES)).split(","):
             case = CASES[name]
-            with on_core(shared):  # a new start, so that no case waits for the node's return
+            if "laptop" in room.nodes:  # a new start, so that no case waits for the node's return
+                room.kill("laptop")
+            with room.client("desk") as client, ThreadPoolExecutor() as pool:
+                undisturbed = pool.submit(client.post, "/chain", {**ASKED, "route": ["desk"]})
+                alone = mean(each.rounds for each in busy(shared, 4, own_session=True))
+                expected = undisturbed.result()["tokens"]
+            with on_core(shared):
                 if "laptop" in room.nodes:
-                    room.kill("laptop")
                     room.nodes["laptop"].flags[0] = case.flag
                     room.start("laptop")
                 else:
@@ -134,7 +147,12 @@ def run() -> None:
                 with room.client("desk") as desk:
                     desk.post("/admin/drain")
             with room.client(case.entry) as client:
-                rounds, seen = beside_answers(client, shared, case, expected)
-            speeds = [round(each / alone, 2) for each in rounds]
-            after_5_s = sum(rounds[5:]) / len(rounds[5:]) / alone
-            record.row(model=model, case=name, speed_after_5_s=after_5_s, speed_by_second=speeds, **seen)
+                seconds, seen = beside_answers(client, shared, case, expected)
+            record.row(
+                model=model,
+                case=name,
+                speed_after_5_s=mean(each.rounds for each in seconds[5:]) / alone,
+                share_after_5_s=mean(each.share for each in seconds[5:]),
+                share_by_second=[round(each.share, 2) for each in seconds],
+                **seen,
+            )
