@@ -183,6 +183,7 @@ class CopySender:
         """Choose the standbys anew if the room has changed, and let the copy lag further while they are busy."""
         directory, hop, now = self._roster.directory, one.hop, trio.current_time()
         avoid = {node for node, (until, _) in one.failed.items() if now < until}
+        avoid |= {node for node, member in directory.members.items() if member.health.yielding}
         if one.placed != (directory.version, avoid):
             one.placed = directory.version, avoid
             current = {standby.node_id for standby in one.feeds}

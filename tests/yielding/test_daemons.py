@@ -55,7 +55,9 @@ def test_an_answer_moves_when_the_owner_comes_but_the_last_replica_still_answers
         assert laptop.get("/status")["yield_reason"] == "other programs need the processor"
         assert "meshd_node_yielding 1.0" in laptop.text("/metrics")
         until(lambda: desk.get("/mesh/hive")["yielding"] == ["laptop"], "the room knows")
-        assert computed_by(desk) == ["desk"]
+        copied = laptop.get("/status")["counters"].get("copy_received_bytes")
+        assert computed_by(desk, 64) == ["desk"]
+        assert laptop.get("/status")["counters"].get("copy_received_bytes") == copied
         desk.post("/admin/drain")
         until(lambda: laptop.get("/mesh/hive")["min_replicas"] == 1, "it is alone")
         assert computed_by(laptop) == ["laptop"]
