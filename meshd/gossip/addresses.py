@@ -50,8 +50,11 @@ class Interface:
     @property
     def is_vpn(self) -> bool:
         """Whether it leads to other devices by WireGuard or Tailscale. Mobile networks use Tailscale's IPv4 range too."""
-        in_tailnet = any(address in network for address in self.ips for network in _TAILNET)
-        return self.wireguard or self.name.startswith(_VPNS) or (self.name.startswith("tun") and in_tailnet)
+        return self.wireguard or self.name.startswith(_VPNS) or (self.name.startswith("tun") and self.in_tailnet)
+
+    @property
+    def in_tailnet(self) -> bool:
+        return any(address in network for address in self.ips for network in _TAILNET)
 
     @property
     def is_lan(self) -> bool:
@@ -132,7 +135,9 @@ def in_vpns(bound: Endpoint, present: Iterable[Interface]) -> tuple[Endpoint, ..
     vpns = [each for each in present if each.is_vpn]
     if _wildcard_version(bound.host) is None:
         return (bound,) if any(bound.host in each.addresses for each in vpns) else ()
-    return _ranked(bound, vpns, link_local=False)
+    # Tailscale's first: another tunnel may be a company's or a provider's, which leads to no device of ours.
+    groups = ([each for each in vpns if each.in_tailnet], [each for each in vpns if not each.in_tailnet])
+    return tuple(endpoint for group in groups for endpoint in _ranked(bound, group, link_local=False))
 
 
 def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) -> tuple[Endpoint, ...]:

@@ -222,7 +222,8 @@ class Record:
     @property
     def seems_far(self) -> bool:
         """Whether all its latest round trips were long. On one machine that means only that it is busy."""
-        long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if self.far_ms else FAR_MS)
+        confirmed = self.far_ms and len(self.trips_ms) == _TRIPS_KEPT  # the first three may lie in one burst
+        long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if confirmed else FAR_MS)
         return long and not (self.source and self.source.is_loopback)
 
     @property

@@ -67,6 +67,11 @@ def test_the_address_of_wireguard_or_tailscale_is_told_after_the_lans(vpn: Inter
     assert addresses.in_vpns(Endpoint("10.77.0.2", 1), [vpn, LAN]) == ()
 
 
+def test_tailscale_comes_before_other_tunnels() -> None:
+    company, tailnet = Interface("utun3", ("172.16.0.2",)), Interface("utun4", ("100.64.0.1",))
+    assert hosts(ANY, company, tailnet) == ["100.64.0.1:8091", "172.16.0.2:8091"]
+
+
 def test_a_link_local_address_is_told_only_where_there_is_no_other() -> None:
     """Two laptops on one cable have nothing else."""
     cable = Interface("eth2", ("169.254.3.4", "fe80::2%eth2"))

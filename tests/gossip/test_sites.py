@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshd.gossip import messages
+from meshd.gossip.member import Belief, Rank, Record
 from meshd.gossip.settings import GossipSettings
 from tests.sim.gossip_net import VPN, SimNet, Vpn, endpoint, node_id
 
@@ -66,6 +67,14 @@ def test_a_lan_whose_radio_is_often_late_stays_one_site():
     net.faults.jitter_s = 0.008
     net.start_many(5, settle_s=60.0)
     assert {member.advert.site for member in seen_by(net, 0).values()} == {""}
+
+
+@pytest.mark.parametrize(("long_trips", "far_ms"), [(3, 0.0), (8, 12.0)])
+def test_a_member_at_the_limit_stays_far_only_after_more_than_a_burst(long_trips, far_ms):
+    record = Record(node_id(1), Belief(1, 0, Rank.ALIVE), 0.0)
+    for rtt_s in [0.05] * long_trips + [0.012]:
+        record.measured(rtt_s)
+    assert record.far_ms == far_ms
 
 
 def test_nobody_is_accused_across_a_lossy_link_and_a_death_is_seen_in_time():
