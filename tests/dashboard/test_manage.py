@@ -33,7 +33,7 @@ def test_a_search_says_what_fits_and_a_model_that_does_not_is_added_only_on_requ
         page = browser.page(url)
         room_is(page, "ready")
         page.click("#models-open")
-        shows(page, "#model-hits", "Fits 2 devices together")
+        shows(page, "#model-hits", "Fits across 2 devices")
         page.type("#model-words", "qwen3")
         page.press("Enter")
         shows(page, "#model-warning", "The hub was not searched: the setting offline forbids it")

@@ -55,7 +55,7 @@ def test_a_model_for_two_devices_is_added_reads_a_pdf_and_is_removed(browser, tm
         shows(page, "#room-words", "3 devices")
         room_is(page, "empty")
         page.activate("#notice .button")
-        shows(page, "#model-hits", "Fits 2 devices together")
+        shows(page, "#model-hits", "Fits across 2 devices")
 
         add(page, "../x")
         shows(page, "#models-why", "not a model name")

@@ -1,4 +1,4 @@
-"""Makes the README's pictures: ``python -m tests.docs.pictures``. Needs Chromium and ``meshd pull smollm2-135m``.
+"""Makes the pictures of the dashboard: ``python -m tests.docs.pictures``. Needs Chromium and ``meshd pull smollm2-135m``.
 
 Four real daemons on this machine answer in a real browser, and one is killed during the answer. The page uses the system's
 fonts; the committed pictures show Inter and JetBrains Mono (Debian: fonts-inter, fonts-jetbrains-mono).
@@ -14,11 +14,27 @@ from tests.docs.pages import ROOT
 
 DEVICES = {"desk": "0..15", "attic": "0..15", "kitchen": "15..30", "garage": "15..30"}
 EARLIER = ("Plan a rainy Sunday", "Why is the sky blue?")
-QUESTION = "Write a Python function that checks if a number is prime."
+QUESTION = "Write a short Python function that checks if a number is prime."
+
+
+def shoot(page: Page, name: str, width: int, *, dark: bool) -> None:
+    page.js("document.activeElement.blur()")
+    page.size(width, 900, scale=1.5)
+    page.scheme(dark=dark)
+    page.js("new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame))")
+    page.screenshot(ROOT / "docs" / f"dashboard-{name}.webp")
+
+
+def search(page: Page) -> None:
+    in_sidebar(page, "#models-open")
+    shows(page, "#model-list", "Ready, 2 replicas")
+    page.type("#model-words", "qwen3")
+    shows(page, "#model-warning", "offline")
+    shoot(page, "models", 1400, dark=False)
+    page.click("#models [data-close]")
 
 
 def converse(page: Page, room: LocalRoom) -> None:
-    room_is(page, "ready")
     configure(page, temperature=0, max_tokens=16)
     for question in EARLIER:
         ask(page, question)
@@ -35,18 +51,19 @@ def converse(page: Page, room: LocalRoom) -> None:
 
 def main() -> None:
     store = state_dir(None) / "models"
-    with LocalRoom("smollm2-135m", store=store, common=["--threads", "1"]) as room, Browser() as browser:
+    flags = ["--threads", "1", "--capacity-mb", "800", "--offline"]
+    with LocalRoom("smollm2-135m", store=store, common=flags) as room, Browser() as browser:
         for name, layers in DEVICES.items():
             room.add(name, "--layers", layers)
         room.wait(replicas=2, timeout_s=180)
+        with room.client() as client:
+            client.post("/admin/load", {"model": "smollm2-135m", "room": True})
         page = browser.page(room.nodes["desk"].url)
+        room_is(page, "ready")
+        search(page)
         converse(page, room)
-        page.js("document.activeElement.blur()")
-        for name, width, dark in (("laptop", 1400, True), ("phone", 380, False)):
-            page.size(width, 840, scale=1.5)
-            page.scheme(dark=dark)
-            page.js("new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame))")
-            page.screenshot(ROOT / "docs" / f"dashboard-{name}.webp")
+        shoot(page, "laptop", 1400, dark=True)
+        shoot(page, "phone", 380, dark=False)
 
 
 if __name__ == "__main__":

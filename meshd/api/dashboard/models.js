@@ -166,7 +166,7 @@ function fillHit({ children: [facts, actions] }, hit) {
 
 function fitWords({ devices, more_devices }) {
   if (more_devices) return `Needs ${more_devices === 1 ? "one more device" : `${more_devices} more devices`}`;
-  return devices === 1 ? "Fits one device" : `Fits ${devices} devices together`;
+  return devices === 1 ? "Fits one device" : `Fits across ${devices} devices`;
 }
 
 async function add(name) {
