@@ -27,7 +27,7 @@ from meshd.config import Config, load
 from meshd.copies.disk import FOLDER as CACHE_FOLDER
 from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Roster
-from meshd.errors import MeshdError
+from meshd.errors import MeshdError, UsageError
 from meshd.eventlog import EventLog, LineFormatter, takes
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
@@ -168,7 +168,8 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
         if daemon.devices.removed:
             forget_room(config.state, config.mesh_key_path)
             node_key.renew(folder)  # the room may block the old identity, and an invite must still work
-            return None
+            # Its exit status is the one after which no supervisor starts the daemon again.
+            raise UsageError("an admin has removed this device from its room; `meshd join LINK` brings it back")
         if daemon.stopping or (upgrades.on_trial and daemon.anew):  # the daemon that watches a trial goes on
             return None
         if daemon.network.cloned.is_set():

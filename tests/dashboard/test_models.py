@@ -120,7 +120,8 @@ def test_devices_are_drained_restarted_and_removed_from_another_ones_page(browse
         until(lambda: sum(event["ev"] == "listening" for event in n2.events()) == 2, "n2 runs again")
 
         order("Remove n3", "n3 is leaving the room")
-        assert n3.process.wait(30) == 0
+        assert n3.process.wait(30) == 2  # no supervisor starts it again
+        assert "removed this device" in n3.log.read_text()
         assert not {"mesh.key", "peers"} & {file.name for file in n3.home.iterdir()}
 
         shows(page, "#device-list li:nth-child(2)", "online")

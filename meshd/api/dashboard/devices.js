@@ -12,7 +12,11 @@ const ACTIONS = {
   drain: ["Drain", "It hands its answers to other devices, and takes no new work until you resume it.", "hands its work over"],
   resume: ["Resume", "", "takes work again"],
   restart: ["Restart", "It hands its answers over, restarts meshd and loads its layers again.", "is restarting"],
-  remove: ["Remove", "It forgets the room's key and stops. Only a new invite brings it back.", "is leaving the room"],
+  remove: [
+    "Remove",
+    "It forgets the room's key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
+    "is leaving the room",
+  ],
 };
 const BLOCKING =
   "It is away, so the other devices will block it. It keeps the room's key: if it was stolen, replace the key as well.";
