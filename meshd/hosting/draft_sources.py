@@ -127,6 +127,8 @@ class DraftService:
 
     async def _accept(self, invite: DraftInvite) -> LocalDrafter:
         """Return when the model is loaded. Raises MeshdError."""
+        if self._roster.health.yielding:
+            raise NotReady("this node has stepped back for its owner")
         if self._config.draft == "auto" and not (self._name or self._invited_to):
             self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
         if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
@@ -155,7 +157,9 @@ class DraftService:
         if self._memory.wanted_back():
             return False
         lately = self._lines.borrowed_tokens > 0 or trio.current_time() < self._asked_at + KEPT_S
-        return (lately or self._served.engine is not None) if self._name else (lately and bool(self._invited_to))
+        if self._name:
+            return lately or self._served.engine is not None
+        return lately and bool(self._invited_to) and not self._roster.health.yielding
 
     def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
         self._asked_at = trio.current_time()

@@ -130,7 +130,13 @@ async def test_places_are_ranked_by_what_a_token_would_take():
         assert ranked(1) == [3, 4, 1, 2]
         assert ranked(1, rtt_ms=40.0) == [4, 1, 2, 3]
         assert ranked(1, health=Health(queue_depth=2))[:2] == [4, 1]
-        assert ranked(1, admitted=False) == [4, 1, 2]
+        for spared in (
+            {"admitted": False},
+            {"far_ms": 1.0},
+            {"health": Health(yielding=True)},
+            {"health": Health(on_ac=False)},
+        ):
+            assert ranked(1, **spared) == [4, 1, 2]
         assert ranked(4)[0] == 4  # its own core is free
         assert ranked(1, (Hop(node_id(1), LayerRange(0, LAYERS)),))[0] == 1  # one stage waits for the guesses anyway
 
