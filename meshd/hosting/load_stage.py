@@ -228,6 +228,7 @@ class StageLoader:
                 cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
                 draft_head_leaves=draft_head_leaves,
                 warnings=warnings,
+                embeds=served.embedder is not None,
             ),
             progress=lambda share: progress("loading", share),
         )

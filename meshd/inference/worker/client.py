@@ -59,6 +59,7 @@ _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
 _ADAPTING_SPINS: Final = 10  # threads may spin so much longer where they give way to other programs (`threads.py`)
+_EMBEDDER_SPINS: Final = 30  # and so much longer in an embedder, whose operators each take hundreds of rows
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
 
@@ -87,6 +88,7 @@ class WorkerOptions:
     yields: bool = False  # as well
     draft_head_leaves: int = 0  # the same
     warnings: tuple[str, ...] = ()  # to be shown with its own
+    embeds: bool = False  # the model is an embedder
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -283,8 +285,9 @@ class WorkerEngine(WorkerClient):
         config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
         if not kind.installed:
             raise ModelRefused(kind.missing(spec.dtype))
+        spins = kind.spins * (_EMBEDDER_SPINS if options.embeds else 1)
         try:
-            child = await Child.start(nursery, kind.worker, environment=_environment(config, kind.spins), log=log)
+            child = await Child.start(nursery, kind.worker, environment=_environment(config, spins), log=log)
         except OSError as error:
             raise EngineFailed(f"the engine worker did not start: {error}") from error
         try:
