@@ -9,9 +9,12 @@ from __future__ import annotations
 import base64
 import math
 import struct
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from itertools import takewhile
+from operator import itemgetter
 from typing import Any, Final
 
 import trio
@@ -96,6 +99,8 @@ class EmbeddingRoutes:
         kept = fields.integer("truncate_prompt_tokens", 0, -1, 1 << 31)  # vLLM's; -1: as many as fit
         limit = min(kept, own.spec.context) if kept > 0 else own.spec.context
         texts = _Texts(items, "input", fields.flag("truncate") or bool(kept), limit)
+        if in_base64:  # as OpenAI's library asks, through which LangChain sends the ids of OpenAI's tokenizer
+            await _refuse_foreign_ids(items, own)
 
         def entry(index: int, result: bytes) -> bytes:
             vector = _shortened(result, width, unit=embedder.normalize and width < embedder.dimensions)
@@ -195,6 +200,8 @@ class EmbeddingRoutes:
 
 _TEXTS_AT_ONCE: Final = 128  # the tokenizer is serial, and a question must get its turn
 _CHARS_AT_ONCE: Final = 128 << 10
+_TRIED_INPUTS, _TRIED_IDS = 16, 64
+_FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02  # OpenAI's ids lose 40 % in BERT's vocabulary, 4 % in XLM-R's
 
 
 def _embedder(own: EntryModel) -> EmbedderSpec:
@@ -250,13 +257,51 @@ def _slices(items: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any]]]:
             first, size = end, 0
 
 
-def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> TokenInput:
-    """The ids that the model wants around a text are added, unless they are there."""
+async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
+    """Raise CallerError for ids that the model's tokenizer would not give for the text that they spell.
+
+    Another tokenizer's ids may all lie within the vocabulary. Their vectors would mean nothing, and nobody would notice.
+    """
+    before, after = _embedder(own).before, _embedder(own).after
+    tried = lost = 0
+    for at, item in enumerate(items[:_TRIED_INPUTS]):
+        if not isinstance(item, list):
+            return
+        ids = _checked_ids(item, f"input[{at}]", own)
+        if (before or after) and ids[: len(before)] == before and ids[len(ids) - len(after) :] == after:
+            return  # only the model's own tokenizer puts these around a text
+        spelled = await _spelled(ids, own)
+        changed, again = await _round_trip(spelled, own)
+        if changed and (await _round_trip(await _spelled(again[len(before) :], own), own))[0]:
+            continue  # the tokenizer does not read its own spelling of this text
+        tried, lost = tried + len(spelled), lost + changed
+    if tried >= _FEWEST_IDS and lost >= max(_FEWEST_LOST, _LOST_SHARE * tried):
+        raise CallerError(f"input has ids that {own.spec.name} makes of no text. {_OTHER_TOKENIZER}", param="input")
+
+
+async def _spelled(ids: Sequence[int], own: EntryModel) -> list[int]:
+    """The first ids, up to one that has no text."""
+    pieces = [(token, await own.text.piece(token)) for token in ids[:_TRIED_IDS]]
+    return [token for token, _ in takewhile(itemgetter(1), pieces)]
+
+
+async def _round_trip(ids: list[int], own: EntryModel) -> tuple[int, Sequence[int]]:
+    """How many of ``ids`` their text does not give again, and those that it gives. The ends may have been cut within a word."""
+    again = await own.text.encode(await own.text.decode(ids))
+    return (Counter(ids[1:-1]) - Counter(again)).total(), again
+
+
+def _checked_ids(given: object, param: str, own: EntryModel) -> tuple[int, ...]:
     try:
-        ids = token_ids(given, param, own.spec.vocab_size)
+        return token_ids(given, param, own.spec.vocab_size)
     except CallerError as error:
         foreign = isinstance(given, list) and all(type(token) is int and token >= 0 for token in given)
         raise CallerError(f"{error.message}. {_OTHER_TOKENIZER}", param=param) if foreign else error from None
+
+
+def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> TokenInput:
+    """The ids that the model wants around a text are added, unless they are there."""
+    ids = _checked_ids(given, param, own)
     if not ids:
         raise CallerError(f"{param} has no token ids", param=param)
     before, after = _embedder(own).before, _embedder(own).after

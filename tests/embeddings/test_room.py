@@ -88,6 +88,16 @@ def test_openais_client_gets_the_models_own_vectors(url, models):
         assert refusal.value.code == "context_length_exceeded"
 
 
+def test_ids_of_another_tokenizer_are_refused_although_they_lie_within_the_vocabulary(url):
+    tokenizer = tiny.tokenizer()
+    own = [each.ids[1:-1] for each in tokenizer.encode_batch(SHORT[:-1])]
+    foreign = [[tokenizer.token_to_id(piece) for piece in ("t", "##h", "##e") * 3]]
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0) as api:
+        assert len(api.embeddings.create(model="vectors", input=own).data) == len(own)
+        with pytest.raises(openai.BadRequestError, match="check_embedding_ctx_length"):
+            api.embeddings.create(model="vectors", input=foreign)
+
+
 def test_ollamas_client_gets_unit_vectors_of_texts_that_are_cut(url, models):
     right = computed(models["vectors"], tiny.TEXTS)
     with ollama.Client(url, trust_env=False) as api:

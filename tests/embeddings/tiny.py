@@ -6,7 +6,7 @@ import string
 import gguf
 import numpy as np
 from safetensors.numpy import save_file
-from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 
 WIDTH, FEED, HEADS, LAYERS, POSITIONS = 32, 64, 2, 2, 64
 SPECIAL = ["[UNK]", "[PAD]", "[CLS]", "[SEP]"]
@@ -19,6 +19,7 @@ TEXTS = ["The river", "a", "Река 河 ほん", "naïve [SEP] Café", "  ", "t
 def tokenizer():
     made = Tokenizer(models.WordPiece({token: at for at, token in enumerate(VOCABULARY)}, unk_token="[UNK]"))
     made.normalizer, made.pre_tokenizer = normalizers.BertNormalizer(), pre_tokenizers.BertPreTokenizer()
+    made.decoder = decoders.WordPiece()
     made.add_special_tokens(SPECIAL)
     made.post_processor = processors.TemplateProcessing(
         "[CLS] $A [SEP]", "[CLS] $A [SEP] $B:1 [SEP]:1", [("[CLS]", CLS), ("[SEP]", SEP)]
