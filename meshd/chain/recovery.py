@@ -38,6 +38,10 @@ class Replicas(Protocol):
 
     def draining(self, node: NodeId) -> bool: ...
 
+    def must_leave(self, node: NodeId) -> bool:
+        """Whether the node drains or computes wrongly, so that an answer leaves it even if its tokens may change."""
+        ...
+
     def copies(self, node: NodeId) -> bool:
         """Whether the node replicates its state, and so knows the messages for that."""
         ...
@@ -358,6 +362,8 @@ class ReplacementPolicy:
     def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:
         """Return a route without the ``draining`` nodes, or None."""
         found = self._reroute(route, draining, "drain", [draining | self._failures.avoid(now), draining], now)
+        if not all(swap.exact or self._replicas.must_leave(swap.source) for swap in found.swaps):
+            return None
         new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
         # Otherwise two nodes that yield could pass an answer to and fro.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
@@ -547,16 +553,23 @@ class DirectoryReplicas:
         return (member.advert.epoch, member.advert.offer.generation) if member else None
 
     def draining(self, node: NodeId) -> bool:
-        """True for a node that is draining, was found to compute wrong results, or yields and can be spared."""
+        """True for a node that `must_leave`, or that yields while others with its arithmetic have its layers."""
+        member = self._directory().get(node)
+        if member is not None and member.health.yielding and (layers := member.advert.offer.layers) is not None:
+            others = [
+                each.advert.offer.layers
+                for each in self._directory().holders(self._digest)
+                if each.state is NodeStatus.ALIVE and not each.health.yielding
+                if each.advert.offer.layers is not None and self.arith(each.node_id) == self.arith(node)
+            ]
+            if not uncovered(others, layers):
+                return True
+        return self.must_leave(node)
+
+    def must_leave(self, node: NodeId) -> bool:
         member = self._directory().get(node)
         if member is None:
             return False
-        if member.health.yielding and (layers := member.advert.offer.layers) is not None:
-            alive = (each for each in self._directory().holders(self._digest) if each.state is NodeStatus.ALIVE)
-            if not uncovered(
-                filter(None, (each.advert.offer.layers for each in alive if not each.health.yielding)), layers
-            ):
-                return True
         return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
 
     def expected_s(self, route: Route, rows: int) -> float:

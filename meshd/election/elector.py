@@ -116,6 +116,12 @@ class ViewHistory:
     def exclusive(self) -> frozenset[NodeId]:
         return frozenset(a.node_id for a in (*self._adverts.values(), self.mine) if a and is_exclusive(a))
 
+    @property
+    def alike(self) -> bool:
+        """Whether every peer with layers has this node's arithmetic."""
+        ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
+        return len(ariths) <= 1
+
     def device(self, layers: LayerRange | None) -> Participant:
         """This node as a device that holds ``layers``."""
         assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
@@ -173,7 +179,7 @@ _ASK_TRIES: Final = 3
 _LOOK_S: Final = 0.1  # while it waits for memory, or for answers to end
 YIELD: Final = "yield"  # the ``why`` of layers that are given up for the owner's programs
 _YIELD_LOOK_S: Final = 1.0
-_YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over
+_YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over, if that changes no token
 
 
 class ReplicaState(Enum):
@@ -758,7 +764,7 @@ class Elector:
         if task.why == YIELD:
             if not self._can_be_spared(now):
                 return self._give_up(now, _YIELD_LOOK_S)
-            if self._around.busy and now - task.began < _YIELD_DRAIN_S:
+            if self._around.busy and (now - task.began < _YIELD_DRAIN_S or not self._watch.alike):
                 task.due = now + _LOOK_S
                 return []
         elif self._watch.mine is not None and (not self.shares or self._seat(None, now).layers == self.held):

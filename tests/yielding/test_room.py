@@ -1,5 +1,7 @@
 """What entries and the election do about a node that yields."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshd.chain.affinity import goes_back
@@ -33,7 +35,8 @@ def moved(directory, standby=None):
         replicas.stand_by(WHOLE, [(routing.node(standby), WHOLE)])
     if not replicas.draining(routing.node(1)):
         return None
-    return ReplacementPolicy(directory.self_id, replicas).before(through(1), {routing.node(1)}, 0.0).route[0].node_id
+    found = ReplacementPolicy(directory.self_id, replicas).before(through(1), {routing.node(1)}, 0.0)
+    return found and found.route[0].node_id
 
 
 def test_an_answer_leaves_only_for_a_node_that_does_not_yield():
@@ -43,6 +46,13 @@ def test_an_answer_leaves_only_for_a_node_that_does_not_yield():
     assert moved(lanes(2, 1, 2)) is None
     assert moved(lanes(3, 1, 2), standby=2) == routing.node(3)
     assert moved(routing.change(lanes(3, 1, 2), 3, health=Health(jammed=True))) == routing.node(3)
+
+
+def test_an_answer_stays_where_its_tokens_could_change():
+    members = [*lanes(1, 1).members.values(), routing.member(2, (0, 30), arith="arm")]
+    assert moved(routing.room(*members)) is None
+    assert moved(routing.room(*members, routing.member(3, (0, 30)))) == routing.node(3)
+    assert moved(routing.room(*members, routing.member(3, (0, 30), health=Health(jammed=True)))) != routing.node(2)
 
 
 def test_the_next_turn_does_not_return_to_a_node_that_yields():
@@ -85,6 +95,16 @@ def test_layers_leave_for_the_owner_and_return_afterwards_or_when_the_room_needs
     assert laptop.elector.decision.why == YIELD
     laptop.sees(*[] if replica_dies else [laptop.other], wanted=replica_dies)
     assert laptop.until(Load).layers == WHOLE
+
+
+def test_layers_wait_for_an_answer_whose_tokens_could_change():
+    laptop = Laptop()
+    other = replace(laptop.other, offers=(replace(laptop.other.offer, arith="arm"),))
+    laptop.sees(other, busy=True)
+    laptop.is_promised()
+    laptop.never(Drop)
+    laptop.sees(other)
+    assert laptop.until(Drop).layers == WHOLE
 
 
 def test_the_last_replica_keeps_its_layers():
