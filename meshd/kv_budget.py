@@ -7,7 +7,7 @@ loaded engine reports the exact number (`EngineInfo.kv_tokens`). A layer with a 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
@@ -18,6 +18,11 @@ SPARE_CELLS: Final = 64
 """Cells of llama.cpp's pool that no session gets: probes and a step computed ahead use them."""
 REWIND_TOKENS: Final = 256
 """A sliding window keeps so many tokens more. So far a session can go back, and a copy may lag."""
+SPARE_SEQUENCES: Final = 5
+"""Sequences of llama.cpp beside those of sessions: for dropped tokens, replication, stateless calls, and a copy that is made
+before its source goes."""
+RECURRENT_SESSIONS: Final = (8, 16)
+"""The fewest and the most with recurrent layers. llama.cpp allocates their states at the start, and a probe takes five."""
 _PASS_TOKENS: Final = 64  # enter a window before the oldest leave
 _LEAST_CELL_BYTES: Final = 64  # llama.cpp's record of a position
 _POOL_GRAIN: Final = 256  # llama.cpp rounds a pool up to this
@@ -53,8 +58,23 @@ class WindowedSpec(ModelSpec):
         return {**ModelSpec.json(self), "sliding_window": asdict(self.window)}
 
 
-def without_window(spec: ModelSpec) -> ModelSpec:
-    """The spec for a node that keeps every token in every layer."""
+@dataclass(frozen=True, slots=True)
+class RecurrentSpec(ModelSpec):
+    """A spec for planning, with the bytes of a session's recurrent state in each layer. They count as KV, not as weights, so the
+    model fits wherever released nodes have placed it."""
+
+    state_bytes: tuple[int, ...] = field(kw_only=True)
+
+    @classmethod
+    def of(cls, spec: ModelSpec, state_bytes: Iterable[int]) -> RecurrentSpec:
+        return cls(**_spec_fields(spec), state_bytes=tuple(state_bytes))
+
+    def json(self) -> Mapping[str, Any]:
+        return {**ModelSpec.json(self), "state_bytes": list(self.state_bytes)}
+
+
+def as_stored(spec: ModelSpec) -> ModelSpec:
+    """The spec by which released nodes plan."""
     return ModelSpec(**_spec_fields(spec))
 
 
@@ -113,19 +133,39 @@ def _cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
     return TokenCost(token_bytes(spec, layers))
 
 
+def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
+    """The sessions that get a recurrent state of this size."""
+    fewest, most = RECURRENT_SESSIONS
+    return min(max(kv_bytes // 4 // state_bytes, fewest), most)
+
+
+def beside_states(kv_bytes: int, states_bytes: int) -> int:
+    """What recurrent states leave of a budget. Where that is too little, the engine overdraws the budget and warns."""
+    return max(kv_bytes - states_bytes, kv_bytes // 4)
+
+
+def _states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+    state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
+    return state and (recurrent_sessions(kv_bytes, state) + SPARE_SEQUENCES) * state
+
+
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """The longest session that ``kv_bytes`` hold in ``layers``. May exceed the model's context."""
     if spec.dtype in GGUF:
-        return max(0, _cost(spec, layers).cells_in(kv_bytes) - SPARE_CELLS)
+        left_bytes = beside_states(kv_bytes, _states_bytes(spec, layers, kv_bytes))
+        return max(0, _cost(spec, layers).cells_in(left_bytes) - SPARE_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_GRAIN if spec.dtype in SAFETENSORS else tokens
 
 
 def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
-    """The smallest budget that holds ``tokens`` in ``layers``."""
+    """The smallest budget that holds ``tokens`` in ``layers`` and is not overdrawn."""
     if spec.dtype in GGUF:
         tokens += SPARE_CELLS
         tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_GRAIN
     elif spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_GRAIN
-    return _cost(spec, layers).bytes_for(tokens)
+    kv_bytes = cells_bytes = _cost(spec, layers).bytes_for(tokens)
+    while (more := cells_bytes + _states_bytes(spec, layers, kv_bytes)) > kv_bytes:  # a larger budget has more states
+        kv_bytes = more
+    return kv_bytes

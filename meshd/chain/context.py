@@ -12,7 +12,7 @@ from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.dtypes import GGUF, SAFETENSORS
-from meshd.kv_budget import tokens_held, without_window
+from meshd.kv_budget import as_stored, tokens_held
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
 
 HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
@@ -60,7 +60,7 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
         return advert.offer.kv_tokens or spec.context
     kv_bytes = int(advert.capability.capacity_mb * MB * _RELEASED_RESERVE) // len(advert.offers)
-    tokens = tokens_held(without_window(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
+    tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
     if spec.dtype in SAFETENSORS:  # their buffers are rounded up
         tokens -= tokens % _RELEASED_GRAIN
     if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # their sessions grow by whole steps

@@ -28,7 +28,7 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import on_processor
-from meshd.kv_budget import SlidingWindow, WindowedSpec
+from meshd.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.routing.speedup import Speedup
@@ -259,6 +259,8 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
         kv_bytes_per_token_layer=document["kv_bytes_per_token_layer"],
         context=document["context"],
     )
+    if "state_bytes" in document:
+        return RecurrentSpec.of(spec, document["state_bytes"])
     if "sliding_window" not in document:
         return spec
     return WindowedSpec.of(spec, msgspec.convert(document["sliding_window"], SlidingWindow))

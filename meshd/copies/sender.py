@@ -305,6 +305,8 @@ class CopySender:
             if not (one.unread_rows or engine.info.snapshot_bytes):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
+            if made.windowless and not self._follows_turns(standby):  # it would take the piece for a damaged one
+                raise PeerError("a released standby needs the tokens that have left the sliding window")
             await self._send_piece(one, standby, feed, made.piece, made.end)
         feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
 

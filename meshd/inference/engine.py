@@ -222,13 +222,15 @@ class ExportSnapshot(Packed, frozen=True):
 
 
 class Exported(Packed, frozen=True):
-    """A piece that ends before position ``end``. A piece of a snapshot ends before ``next_layer``."""
+    """A piece that ends before position ``end``. A piece of a snapshot ends before ``next_layer``.
+    ``windowless``: its positions have left the sliding window, so it lacks the layers that have one."""
 
     KIND = "exported"
 
     end: Position
     piece: bytes
     next_layer: Size = 0
+    windowless: bool = False
 
 
 class BeginCopy(Packed, frozen=True):

@@ -11,7 +11,7 @@ import importlib.util
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil
 from pathlib import Path
 from statistics import median_low
@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from meshd.dtypes import DTYPES, WIRE_BYTES, wire_dtype
 from meshd.errors import ModelRefused
-from meshd.kv_budget import WindowedSpec
+from meshd.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.models.checkpoint import (
     JSON_CAP_BYTES,
     Checkpoint,
@@ -295,10 +295,8 @@ def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
     metadata = facts.values
     if (window := window_of(metadata)) is not None:
         return WindowedSpec.of(spec, window)
-    if facts.survey is not None:
-        return spec
-    sizes = (size + PLANNED_STATES * state_bytes(metadata, [layer]) for layer, size in enumerate(spec.layer_bytes))
-    return replace(spec, layer_bytes=tuple(sizes))
+    states = [state_bytes(metadata, [layer]) for layer in range(spec.num_layers)]
+    return RecurrentSpec.of(spec, states) if facts.survey is None and any(states) else spec
 
 
 def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:

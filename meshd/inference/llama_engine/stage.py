@@ -54,7 +54,14 @@ from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import SPARE_CELLS, TokenCost
+from meshd.kv_budget import (
+    RECURRENT_SESSIONS,
+    SPARE_CELLS,
+    SPARE_SEQUENCES,
+    TokenCost,
+    beside_states,
+    recurrent_sessions,
+)
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
@@ -74,8 +81,6 @@ from meshd.models.spec import ModelFolder, open_folder
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _SESSIONS: Final = 59  # one more costs a row of logits
-_RECURRENT_SESSIONS: Final = (8, 16)  # the library allocates their states at the start; a probe takes five
-_SPARE_SEQUENCES: Final = 5  # `GONE`, replication, stateless calls, and a copy that is made before its source goes
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
@@ -218,12 +223,11 @@ class LlamaStage:
         blocks, kv_type = layout_of(metadata, layers).blocks, F32 if precise else F16
         sessions = _SESSIONS
         if state := state_bytes(metadata, blocks):
-            fewest, most = _RECURRENT_SESSIONS
-            sessions = most if precise else min(max(kv_bytes // 4 // state, fewest), most)
+            sessions = max(RECURRENT_SESSIONS) if precise else recurrent_sessions(kv_bytes, state)
         log_bytes = 0 if layers.end == self.num_layers else 4 * self.hidden_size
         self._cost = TokenCost(max(1, cached_values(metadata, blocks)) * VALUE_BYTES[kv_type] + log_bytes)
-        planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
-        self._state_bytes = (sessions + _SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
+        planned = PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end)) if facts.survey else 0
+        self._state_bytes = (sessions + SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
         self.before_growth: Callable[[], None] = lambda: None
@@ -235,12 +239,12 @@ class LlamaStage:
         self._backend = CpuBackend(threads)
         self._own_graphs = not gpu and tensors_are_known()
         self._skips_layers = self._own_graphs and self.packs and not self._uncut
-        window = window_of(metadata) if self._own_graphs and not precise else None
+        window = window_of(metadata) if not precise else None
         self._window = window if window and window.bytes_in(layers) else None
         settings = SegmentSettings(
             metadata,
             gpu,
-            sessions + _SPARE_SEQUENCES,
+            sessions + SPARE_SEQUENCES,
             threads,
             self._backend if self._own_graphs else None,
             kv_type,
@@ -248,7 +252,7 @@ class LlamaStage:
             repacked,
             precise,
             lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
-            self._window.span if self._window else 0,
+            self._window.span if self._window and self._own_graphs else 0,
         )
         inner = set() if self._skips_layers else {cut for cut in cuts if layers.start < cut < layers.end}
         edges = [layers.start, *sorted(inner), layers.end]
@@ -294,8 +298,7 @@ class LlamaStage:
         return self.log_bytes if layers.end < self.layers.end == self.num_layers else 0
 
     def _cells_in(self, kv_bytes: int) -> int:
-        budget = max(kv_bytes - self._state_bytes, kv_bytes // 4)  # `measure` warns if that is beyond the budget
-        return max(_FEWEST_CELLS, self._cost.cells_in(budget))
+        return max(_FEWEST_CELLS, self._cost.cells_in(beside_states(kv_bytes, self._state_bytes)))
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
@@ -688,7 +691,7 @@ class LlamaStage:
             == 1,
             f"{other} (tensors): batches and long conversations are slower; {cure}": not (self._own_graphs or gpu),
             f"{other} (buffers): long conversations are slower; {cure}": not (buffers_are_known() or gpu),
-            "llama.cpp computes this model's sliding windows in a way of its own, so they keep all tokens": bool(
+            "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says": bool(
                 self._window and not self._budget
             ),
             no_copies(why := self._why_no_copies): bool(why),

@@ -257,7 +257,8 @@ class CopyStore:
         sizes = self._form.sizes(ask.part)
         most = max(1, ask.most_bytes // (self._form.log_bytes + sum(width for width, _ in sizes)))
         rows = read(min(have, ask.end, ask.start + most))
-        return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows))
+        windowless = not all(rows.planes[layer - ask.part.start] for layer in self._form.windows(ask.part))
+        return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows), windowless=windowless)
 
     def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[Bytes]) -> Exported:
         """Encode the next piece of ``snapshots``, which are those of ``ask.layers``. It is empty if no layer is left."""
@@ -373,9 +374,12 @@ class CopyStore:
             raise BadTensor("a piece of another model, layout, session, range or position")
         whole, spans = [rows.n * width for width, _ in sizes], self._form.windows(ask.layers)
         dropped = [0 if layer in spans else size for layer, size in enumerate(whole, ask.layers.start)]
+        given = [len(plane) for plane in rows.planes]
+        if not spans and given != whole and len(given) == len(whole) and all(map(_whole_or_empty, given, whole)):
+            raise Busy("this node needs the tokens that have left the sender's sliding window")
         if (
             bool(rows.n) == any(rows.snapshots)
-            or [len(plane) for plane in rows.planes] not in (whole, dropped)
+            or given not in (whole, dropped)
             or len(rows.snapshots) not in (0, len(sizes))
             or any(len(snapshot) not in (0, size) for snapshot, (_, size) in zip(rows.snapshots, sizes, strict=False))
             or len(rows.log) not in (0, rows.n * self._form.log_bytes)
@@ -384,3 +388,7 @@ class CopyStore:
         if not self._form.is_finite(rows):
             raise BadTensor("a piece with values that are not finite")
         return rows
+
+
+def _whole_or_empty(size: int, whole: int) -> bool:
+    return size in (0, whole)

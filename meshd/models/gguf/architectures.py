@@ -92,7 +92,7 @@ class Survey:
 
 
 PLANNED_STATES: Final = 13
-"""So many recurrent states of a model count as its weights, because the engine allocates them at its start."""
+"""So many recurrent states of a surveyed model count as its weights, because the engine allocates them at its start."""
 WINDOW_KEY: Final = "attention.sliding_window"
 
 _SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`

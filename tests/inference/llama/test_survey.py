@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -12,7 +13,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.errors import BadTensor, ModelRefused  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
-from meshd.kv_budget import token_bytes
+from meshd.inference.worker.sessions import most_tokens
+from meshd.kv_budget import kv_bytes_for, token_bytes, tokens_held
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
 from meshd.models.pull import pull
@@ -20,7 +22,7 @@ from meshd.models.qspec import QspecFile
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.exactness import assert_exact
-from tests.models.tiny_gguf import HEADS, HIDDEN, KV_HEADS, WIDTH, tiny_gguf
+from tests.models.tiny_gguf import HIDDEN, KV_HEADS, WIDTH, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
@@ -108,8 +110,13 @@ def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, archite
     assert not ModelStore.under(tmp_path).names()
 
 
-def test_a_listed_hybrid_is_planned_with_its_states_though_its_manifest_lacks_them(tmp_path):
+def test_a_listed_hybrid_weighs_what_it_did_and_its_planned_context_counts_its_states(tmp_path):
     _, model = pulled(tmp_path, "qwen35", layers=4)
-    state = 4 * (WIDTH * HEADS * WIDTH + 3 * (HEADS + 2 * KV_HEADS) * WIDTH)
-    sizes = zip(LocalModel.stored(model).spec.layer_bytes, model.manifest.spec.layer_bytes, strict=True)
-    assert [planned - weights for planned, weights in sizes] == [13 * state] * 3 + [0]
+    spec = LocalModel.stored(model).spec
+    assert spec.layer_bytes == model.manifest.spec.layer_bytes
+    for tokens in (1500, 20_000):
+        budget = kv_bytes_for(spec, spec.whole, tokens)
+        with closing(LlamaStage(model.path, spec.whole, threads=1, kv_bytes=budget)) as stage:
+            held = most_tokens(stage.state(spec.whole), budget)
+        assert tokens <= held == pytest.approx(tokens_held(spec, spec.whole, budget), rel=0.02)
+        assert held < 0.95 * tokens_held(model.spec, spec.whole, budget)

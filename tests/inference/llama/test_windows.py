@@ -9,8 +9,8 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from meshd.errors import BadTensor, NeedRows
-from meshd.inference.engine import BeginCopy, Restore
+from meshd.errors import Busy, NeedRows
+from meshd.inference.engine import BeginCopy, Export, Exported, Restore
 from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import window_cache
 from meshd.inference.worker.sessions import most_tokens
@@ -176,7 +176,9 @@ def test_a_node_that_keeps_all_tokens_exchanges_whole_pieces_and_refuses_others(
         sender.copy_to(receiver, WHOLE, WHOLE, end, session)
         assert receiver.restore(WHOLE, end - 5, session, session, 70) == end - 5
         np.testing.assert_array_equal(receiver.step(WHOLE, end - 5, IDS[end - 5 : end], session, 70), truth[-5:])
-    with pytest.raises(BadTensor):
+    pieces = (ours.ask(Export("long", WHOLE, WHOLE, at, END, MB), Exported) for at in (0, END - SPAN))
+    assert [piece.windowless for piece in pieces] == [True, False]
+    with pytest.raises(Busy, match="sliding window"):
         ours.copy_to(theirs, WHOLE, WHOLE, END, "long")
 
 
