@@ -505,7 +505,7 @@ class Elector:
         move = best_move(
             self._sizes,
             mover,
-            self._others(now),
+            self._partners(now),
             self._settings,
             cooled=now >= self._cool_at,
             answers=self._answers(),
@@ -593,7 +593,7 @@ class Elector:
         return still_worth(
             self._sizes,
             mover,
-            self._others(now),
+            self._partners(now),
             self._settings,
             task.layers,
             answers=self._answers(),
@@ -610,6 +610,14 @@ class Elector:
         started = task is not None and task.progress > 0.0
         claims = self._claims.standing(self._spec.digest, self._watch.present, self._watch.suspects, now)
         return self._watch.others(claims, started=started, moving=self.held is not None, now=now)
+
+    def _partners(self, now: float) -> list[Participant]:
+        """The peers that a move counts on. A free one chooses first, and counts once it has claimed: it may close the gap alone.
+
+        But one that shares its memory claims nothing until the plan covers the model, and no plan moves an exclusive holder.
+        """
+        exclusive = self._watch.exclusive
+        return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
 
     def _recheck(self, task: _Task, now: float) -> list[Effect]:
         """The claim has stood long enough: load if it still wins, claim anew or withdraw if not."""

@@ -1,7 +1,8 @@
 """Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
 
 A move must do one of these:
-1. Leave fewer layers uncovered, or take over layers from a neighbour that can then do so.
+1. Leave fewer layers uncovered, or take over layers from a neighbour that can then do so. Where the devices together
+   cannot hold the model, a smaller gap answers no more than a larger one, and all stay ready for the node that is missing.
 2. Reduce the replica deficit, by moving elsewhere.
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
@@ -20,12 +21,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final
 
 from meshd.election.assign import boundaries, context_of, counts, deficit, share, throughput
 from meshd.election.capacity import RUNTIME_MB, Participant, Sizes, lane_budget, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
+
+_MOST_ORDERED: Final = 8  # devices of which every order is tried: the cost doubles with each
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +102,7 @@ class _View:
         assert mine.layers is not None, "only holders move"  # noqa: S101 - the callers' contract
         self.sizes, self.settings, self.mine, self.old = sizes, settings, mine, mine.layers
         self.loaded = loaded or self.old
+        self.devices = [mine, *others]
         self.others = [d for d in others if d.layers is not None]
         self.replicas = counts((d.layers for d in self.others if d.layers), sizes.num_layers)
         self.passes = throughput(self.others, sizes.num_layers)
@@ -109,6 +115,16 @@ class _View:
             ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers
         )
         self.lane = sizes.bytes(0, sizes.num_layers) <= lane_budget(mine.capacity_mb, settings)
+
+    @cached_property
+    def coverable(self) -> bool:
+        """Whether the devices could hold the whole model, however they had to move for it."""
+        sizes, budgets = self.sizes, []
+        for device in self.devices:
+            held = device.layers  # a peer with other settings may hold more than its budget here
+            held_bytes = sizes.bytes(held.start, held.end) if held and held.end <= sizes.num_layers else 0
+            budgets.append(max(weight_budget(device.capacity_mb, self.settings), held_bytes))
+        return _could_cover(sizes, budgets)
 
     def worth(self, layers: LayerRange) -> _Worth:
         held = [count + (i in layers) for i, count in enumerate(self.replicas)]
@@ -187,7 +203,7 @@ class _View:
     def _why(self, new: LayerRange, *, cooled: bool) -> str:
         after = self.worth(new)
         if after.uncovered < self.now.uncovered or (self.now.uncovered and self._relieves(new)):
-            return "gap"
+            return "gap" if not after.uncovered or self.coverable else ""
         if after.uncovered > self.now.uncovered or not cooled:
             return ""
         had, has = (self.sizes.tokens(layers, self.mine.capacity_mb) for layers in (self.old, new))
@@ -251,6 +267,19 @@ class _View:
         aligned = sum(edge in self.edges for edge in (move.layers.start, move.layers.end))
         missing = 0 if move.why == "slow" else after.deficit
         return -after.uncovered, -missing, self._speedup(move.layers), aligned, -fresh, -move.layers.start
+
+
+def _could_cover(sizes: Sizes, budgets: Sequence[int]) -> bool:
+    """Whether these budgets hold every layer, in some order. For many devices only their sum counts, which errs towards yes."""
+    if len(budgets) > _MOST_ORDERED:
+        return sum(budgets) >= sizes.bytes(0, sizes.num_layers)
+    furthest = [0]  # by subset of the devices, as a bit mask
+    for subset in range(1, 1 << len(budgets)):
+        lasts = (i for i in range(len(budgets)) if subset >> i & 1)
+        furthest.append(max(sizes.reach(furthest[subset ^ 1 << i], budgets[i], sizes.num_layers) for i in lasts))
+        if furthest[-1] == sizes.num_layers:
+            return True
+    return False
 
 
 def _difference(a: LayerRange, b: LayerRange) -> tuple[LayerRange, ...]:

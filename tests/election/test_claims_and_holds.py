@@ -453,3 +453,12 @@ def test_a_node_that_takes_the_whole_model_anyway_loads_at_once(capacity_mb, res
     while not any(isinstance(effect, Load) for effect in elector.tick(now)):
         now = max(now, elector.deadline())
     assert now == (S.settle_s + S.claim_s if waits else 0.0)
+
+
+@pytest.mark.parametrize("shares", [False, True])
+def test_a_free_node_chooses_before_a_holder_grows_unless_it_waits_for_the_plan(shares):
+    free = replace(advert(2, 205), free_bytes=150_000_000 if shares else None)
+    play = Play(1, advert(1, 205, (0, 15)), free, held=HALF)
+    play.elector.reconsider(play.now)
+    claimed = [effect.claim.layers for effect in play.elector.tick(play.now)]
+    assert claimed == ([LayerRange(0, 16)] if shares else [])

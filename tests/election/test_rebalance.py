@@ -63,6 +63,16 @@ def test_a_gap_closes_in_two_moves_where_its_neighbour_is_full() -> None:
         assert move(full, device(1, grown, 160), last, cooled=False).layers == LayerRange(*shifted)
 
 
+def test_a_gap_is_narrowed_only_where_the_devices_could_close_it() -> None:
+    mine = device(1, (15, 30), 205)
+    assert move(mine) is None
+    assert move(mine, device(2, (0, 5), 180)) is None, "the bytes would do, but not in whole layers"
+    assert move(mine, device(2, (0, 5), 190)).layers == LayerRange(14, 30)
+    for capacity_mb, moves in ((9, False), (90, True)):
+        many = [device(number, (20, 21), capacity_mb) for number in range(2, 12)]
+        assert (move(mine, *many) is not None) == moves
+
+
 def test_a_last_replica_never_leaves() -> None:
     assert move(device(1, (0, 15)), device(2, (15, 30)), device(3, (15, 30))) is None
 
@@ -109,7 +119,7 @@ def test_a_claim_is_worth_nothing_once_another_filled_the_gap() -> None:
 def test_moves_never_uncover_never_overfill_and_come_to_an_end() -> None:
     rng = Random(6)
     moved = 0
-    for _ in range(600):
+    for _ in range(1000):
         model, devices = random_room(rng)
         sizes = Sizes(model)
         held = [

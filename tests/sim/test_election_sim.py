@@ -209,3 +209,35 @@ def test_an_engine_that_dies_while_another_comes_beside_it(seed: int) -> None:
     room.run(300.0)
     assert room.covered()
     assert room.as_decided()
+
+
+def halves(seed: int) -> Room:
+    """Two devices that need each other. Each has room for one layer more than it holds."""
+    room = Room(spec(), seed=seed)
+    for number in (1, 2):
+        room.join(number, 205)
+    room.run(20.0)
+    assert sorted(room.ranges().values()) == ["0..15", "15..30"]
+    return room
+
+
+@pytest.mark.parametrize("away_s", [2.0, 4.5, 6.0, 300.0])
+def test_nobody_reloads_for_a_gap_that_only_the_absent_node_can_close(away_s: float) -> None:
+    for seed in range(6):
+        room, number = halves(seed), 1 + seed % 2
+        before, held = room.ranges(), room.nodes[node(number)].serving
+        room.kill(number)
+        room.run(away_s)
+        room.join(number, 205, resume=(held.start, held.end))
+        room.run(200.0)
+        assert room.ranges() == before
+        assert [each.loads for each in room.alive()] == [1, 1]
+
+
+def test_a_holder_grows_once_a_smaller_device_has_come_for_the_rest_of_the_gap() -> None:
+    for seed in range(6):
+        room = halves(seed)
+        room.kill(1 + seed % 2)
+        room.run(60.0)
+        room.join(3, 190)  # 14 layers
+        room.run_until(room.covered, 25.0)
