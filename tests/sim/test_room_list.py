@@ -162,3 +162,21 @@ async def test_a_listed_model_that_this_version_cannot_load_is_reported_and_harm
     assert "n1 takes no part: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
     await administer(n2, "load", model=flag(2), room=True)
     await script.answered(n1, 2)
+
+
+@story
+async def test_a_restart_of_one_of_two_halves_costs_the_other_no_load(script):
+    n1, n2 = await room_of(script, 90, 90)  # each could hold one layer more than its half
+    await administer(n1, "load", model=flag(A), room=True)
+    await script.answered(n2, A)
+    for gone, stays, away_s in ((n1, n2, 2.0), (n2, n1, 20.0)):
+        await trio.sleep(20.0)
+        before = len(script.room.trace)
+        await gone.kill()
+        await trio.sleep(away_s)
+        script._start(gone)
+        await trio.sleep(15.0)
+        await script.answered(stays, A)
+        takes = [line for line in list(script.room.trace)[before:] if "takes layers" in line]
+        assert len(takes) == 1
+        assert gone.name in takes[0]
