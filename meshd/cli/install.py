@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -46,6 +46,8 @@ def install(
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
+    with suppress(OSError):  # the node reports a folder that it cannot use
+        state_dir(state).mkdir(mode=0o700, parents=True, exist_ok=True)  # so that meshd.toml can be put there
     added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))  # it opens no port
     if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
