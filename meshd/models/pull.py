@@ -15,6 +15,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -293,7 +294,10 @@ def _imported(source: Source, store: ModelStore, receipt: Path | None) -> Stored
 
 
 def _weight_bytes(source: Source, repository: HubRepository | None, store: ModelStore) -> int:
-    """The size of a model that is to be downloaded; 0 for local files."""
+    """The size of a model that is to be downloaded or copied; 0 for a folder, whose dtype may be chosen later."""
+    if source.kind == "gguf":
+        with suppress(ModelRefused):  # the import refuses an unreadable file
+            return sum(tensor.size_bytes for tensor in open_gguf(Path(source.place)).tensors)
     if repository is None:
         return 0
     if source.mixture:

@@ -113,3 +113,13 @@ def test_a_token_that_stands_twice_is_read(tmp_path):
     folder = pulled(tmp_path, tokens=[*TOKENS[:-1], "a"], merges=["Ġ t"]).path
     assert try_chat(folder).fault == ""
     assert open_text(folder).decode([TOKENS.index("a"), len(TOKENS) - 1]) == "aa"
+
+
+def test_a_local_file_is_weighed_before_it_is_copied(tmp_path):
+    store, sizes = ModelStore.under(tmp_path), []
+
+    def accept(_gguf, size_bytes):
+        sizes.append((size_bytes, list(store.names())))
+
+    spec = pull(str(changed_gguf(tmp_path / "m.gguf")), store, quantised=True, accept=accept).spec
+    assert sizes == [(spec.weight_bytes(spec.whole), [])]
