@@ -58,7 +58,7 @@ def invite(
 ) -> None:
     """Print a line, a link and a QR code that bring one more device into the room.
 
-    A node without a mesh key makes one and opens itself to the network."""
+    If the room has no key yet, the node makes one and opens itself to the network."""
     ttl_s, folder = _ttl_s(ttl), state_dir(state)
     if revoke and ask_only:
         raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
@@ -162,7 +162,7 @@ def join(
     ] = None,
     state: StateDir = None,
 ) -> None:
-    """Join a room with an invite: take its mesh key, and start this device's node in the background.
+    """Join a room with an invite: take the room's key, and start this device's node in the background.
 
     At a terminal it asks what the two switches leave open. Elsewhere they are off.
     A node that runs already is restarted. The key of another room is kept in a file beside the new one."""

@@ -43,7 +43,10 @@ def _can_split(model: LocalModel) -> bool:
 def words(found: Speedup | None) -> list[str]:
     """The lines that follow a mention of one more device."""
     if found is None:
-        return ["one answer: no faster. That takes processors that each hold a whole GGUF without recurrent layers"]
+        return [
+            "one answer: no faster. Devices can only speed it up if each holds the whole model and computes on its CPU.",
+            "The model must also be a GGUF, and not a recurrent one such as Mamba.",
+        ]
     drafts = f", if a draft model is right {USUAL_CHANCE * 100:.0f} % of the time"
     return [
         f"{what}: up to {factor:.2f} times as fast{condition}" if factor >= _NOTICED else f"{what}: hardly faster"

@@ -38,12 +38,12 @@ from meshd.vocabulary import Endpoint
 DEFAULT_TTL_S: Final = 3600
 
 _DEVICE_MAY: Final = (
-    "One device may join, once. It gets the mesh key: it can then read prompts that pass through it,"
+    "One device may join, once. It gets the room's key: it can then read prompts that pass through it,"
     " control every node and invite others."
 )
 _GUEST_MAY: Final = "Anyone with this link may ask the room and see its devices. They cannot join it or change it."
-_OPENED: Final = "This node had no mesh key. It made one, and restarts to open itself to the network."
-_KEYED: Final = "This node had no mesh key. It made one, and restarts to use it."
+_OPENED: Final = "The room had no key. This node made one, and restarts to open itself to the network."
+_KEYED: Final = "The room had no key. This node made one, and restarts to use it."
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
 _NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
 _LOCAL: Final = (
@@ -146,7 +146,7 @@ class InviteApi:
         """Give a node its first mesh key. The addresses become those that it binds after the restart."""
         if addresses_to_remember(self._node.directory().peers):
             raise Conflict(
-                "this room has no mesh key, and a key would cut this node off from the others:"
+                "this room has no key, and a key would cut this node off from the others:"
                 " run `meshd key new`, add the key on every node and start them again"
             )
         path = self._config.mesh_key_path
