@@ -18,6 +18,7 @@ import trio
 
 from meshd.api.message import dump_json
 from meshd.api.node import ApiModel, ApiNode, NodeFacts, OnDemand
+from meshd.chain.context import best_route
 from meshd.directory import Directory, Member
 from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents
@@ -362,7 +363,9 @@ def own_model_json(model: ApiModel) -> dict[str, Any]:
     offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
     weight_mb = round(spec.weight_bytes(spec.whole) / MB) if spec else None
     pull = {"stage": facts.pull[0], "progress": facts.pull[1]} if facts.pull else None
-    return {**_offer_json(offer, facts.state), "reason": facts.reason, "weight_mb": weight_mb, "pull": pull}
+    context = model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None
+    own = {"reason": facts.reason, "weight_mb": weight_mb, "context_length": context, "pull": pull}
+    return {**_offer_json(offer, facts.state), **own}
 
 
 def engine_of(advert: Advert) -> str | None:

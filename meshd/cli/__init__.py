@@ -77,9 +77,14 @@ def _make_outputs() -> None:
 def _command(argv: list[str]) -> int:
     if argv[:1] == ["start"]:
         return _start(argv[1:])  # the daemon must not carry typer and rich (tests/test_imports.py)
+    from meshd.cli import own_node
     from meshd.cli.app import run_app
+    from meshd.client import NoEntry
 
-    status = run_app(argv)
+    try:
+        status = run_app(argv)
+    except NoEntry as error:
+        raise own_node.explained(error) from None
     sys.stdout.flush()  # raise write errors here, not at interpreter exit
     return status
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass, replace
 
 from meshd.errors import DoesNotFit, LocalError
 from meshd.models.catalog import CATALOG, ListedModel
 from meshd.models.names import find_model
-from meshd.vocabulary import MB
+from meshd.vocabulary import MB, ModelSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,18 +36,40 @@ def size_text(mb: float) -> str:
     return f"{mb:.0f} MB" if mb < 1000 else f"{mb / 1024:.1f} GB"
 
 
-def choices(means: Means, served: Iterable[str], stored: Iterable[tuple[str, int, str]]) -> list[ModelChoice]:
-    """The room's models, this device's (name, MB, engine), then the other models that the catalog recommends."""
+def weight_mb(spec: ModelSpec) -> int:
+    """A model's size as the commands show it: the memory for its weights. Its folder has more, such as the tokenizer."""
+    return -(-spec.weight_bytes(spec.whole) // MB)
+
+
+def choices(
+    means: Means,
+    served: Iterable[str],
+    stored: Iterable[tuple[str, int, str]],
+    broken: Mapping[str, int | None] | None = None,
+) -> list[ModelChoice]:
+    """The room's models, this device's (name, MB, engine), then the other models that the catalog recommends.
+
+    ``broken``: those of the room's models that cannot answer, with their MB if known.
+    """
     here = {name: choice(means, name, mb, engine, "downloaded") for name, mb, engine in stored}
     found = {
         name: ModelChoice(name, here[name].size_mb if name in here else None, True, "the room", "served now")
         for name in served
     }
+    for name, mb in (broken or {}).items():
+        found[name] = _broken_choice(means, replace(found[name], size_mb=found[name].size_mb or mb))
     found |= {name: choice for name, choice in here.items() if name not in found}
     for row in CATALOG:
         if row.note and find_model(row.name, found) is None:
             found[row.name] = listed_choice(means, row)
     return list(found.values())
+
+
+def _broken_choice(means: Means, offer: ModelChoice) -> ModelChoice:
+    short_mb = (offer.size_mb or 0) - means.room_mb
+    if short_mb > 0:
+        return replace(offer, runs=False, fits=f"{size_text(short_mb)} short", note="cannot answer")
+    return replace(offer, runs=False, fits="see `meshd doctor`", note="cannot answer")
 
 
 def listed_choice(means: Means, row: ListedModel) -> ModelChoice:
@@ -84,9 +106,11 @@ def require_download(means: Means, name: str, gguf: bool, size_bytes: int) -> No
     require_engine(means, name, engine_for_download(means, gguf=gguf))
     if size_bytes > means.room_mb * MB:
         where = "this device" if means.room_mb == means.device_mb else "the room"
+        mb = -(-size_bytes // MB)
         raise DoesNotFit(
-            f"{name} weighs {size_text(size_bytes / MB)} and {where} holds {size_text(means.room_mb)}: `meshd run` offers "
-            f"models that fit, `meshd invite` adds a device, and `meshd pull {name}` downloads it anyway"
+            f"{name} weighs {size_text(mb)} and {where} holds {size_text(means.room_mb)}, so it is"
+            f" {size_text(mb - means.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
+            f" `meshd pull {name}` stores it anyway"
         )
 
 

@@ -11,19 +11,18 @@ import typer
 from rich.console import RenderableType
 
 from meshd.cli import background
-from meshd.cli.choices import size_text
+from meshd.cli.choices import size_text, weight_mb
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, api_key, plain_table, show, state_dir, urls_of
 from meshd.cli.install import reported
 from meshd.cli.loading import Document, models_of, own_model, present, room_models, state_of
 from meshd.cli.models import ModelsDir, document_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.finding import span
-from meshd.doctor.layers import summary
+from meshd.doctor.layers import absent, summary
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError, UsageError
 from meshd.identity.state_folder import holder_of
 from meshd.install.services.choice import controlled
 from meshd.models.names import find_model, short_name
-from meshd.vocabulary import MB
 
 _NO_NODE: Final = "no node runs on this device"
 
@@ -134,6 +133,7 @@ def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any
         own = {model["model"]: model for model in models_of(status)}
         heard = [peer for peer in present(peers) if peer["state"] != "suspect"]
         held = [(peer["name"], model["model"]) for peer in heard for model in models_of(peer) if model["layers"]]
+        ready = {name: row for name, row in (listed_in(room) or {}).items() if row["state"] == "ready"}
         rows = []
         for name, model in {**own, **room_models(peers)}.items():
             here, hive = own.get(name, {}), hive_of(room, name)
@@ -142,6 +142,7 @@ def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any
                     **{key: model.get(key) for key in ("model", "digest", "dtype")},
                     **{key: here.get(key) or None for key in ("state", "reason", "layers")},
                     "device": status.get("device") if here.get("layers") else None,
+                    "context_length": here.get("context_length") or ready.get(name, {}).get("context_length"),
                     "nodes": [node for node, its in held if its == name],
                     "room": hive and ("idle" if hive.get("idle") else summary(hive)),
                 }
@@ -173,9 +174,10 @@ def _ps_table(rows: Sequence[Document]) -> RenderableType:
         {
             "model": row["model"],
             "dtype": row["dtype"],
-            "here": f"failed: {row['reason']}" if row["state"] == "failed" else state_of(row),
+            "here": f"failed: {row['reason']}" if row["state"] == "failed" else _in_words(state_of(row)),
             "layers": row["layers"] and span(row["layers"]),
             "device": row["device"],
+            "context": row["context_length"] and str(row["context_length"]),
             "nodes": str(len(row["nodes"])),
             "room": row["room"],
         }
@@ -184,12 +186,16 @@ def _ps_table(rows: Sequence[Document]) -> RenderableType:
     return _models_table(cells, "model") if cells else "no model is loaded: `meshd run` offers some"
 
 
+def _in_words(state: str | None) -> str | None:
+    return "checking" if state == "proving" else state
+
+
 def list_models(
     url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
 ) -> None:
     """The models on this device and in the room."""
     stored = background.store(state_dir(state), models_dir).models()
-    rows = {model.name: {**document_of(model), "room": None} for model in stored}
+    rows = {model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored}
     for row in _loaded(url, state):
         elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
         rows.setdefault(row["model"], elsewhere)["room"] = row["room"]
@@ -204,8 +210,8 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
         {
             "name": row["name"],
             "digest": (row["digest"] or "")[:8],
-            "weights": row.get("quantization") or row["dtype"],
-            "on disk": row["path"] and _on_disk(row),
+            "quantisation": row.get("quantization") or row["dtype"],
+            "weights": row["path"] and _weights(row),
             "room": row["room"],
         }
         for row in rows
@@ -213,8 +219,8 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
     return _models_table(cells, "name") if cells else "no models yet: `meshd run` offers some"
 
 
-def _on_disk(row: Document) -> str:
-    size, held = size_text(row["bytes"] / MB), row["layers_on_disk"]
+def _weights(row: Document) -> str:
+    size, held = size_text(row["weight_mb"]), row["layers_on_disk"]
     return size if held == row["num_layers"] else f"{size} ({held} of {row['num_layers']} layers)"
 
 
@@ -264,7 +270,8 @@ def stop(
         everywhere = meant and f"`meshd stop {meant} --room` takes it off the room's list"
         own = own_model(status, name)
         others = [peer for peer in present(peers) if peer is not peers["self"]]
-        elsewhere = ", ".join(peer["name"] for peer in others if own_model(peer, own["model"] if own else name))
+        theirs = {peer["name"]: its for peer in others if (its := own_model(peer, own["model"] if own else name))}
+        elsewhere = ", ".join(theirs)
         if own is None and everywhere:
             raise LocalError(f"{model[:200]!r} is not loaded on this node; {everywhere}")
         if own is None and elsewhere:
@@ -277,9 +284,19 @@ def stop(
         order(room, "unload", model=own["model"])
     typer.echo(f"unloaded {own['model']}")
     if elsewhere:
-        typer.echo(
-            f"it still runs on {elsewhere}, so `meshd ps` lists it; {everywhere or 'stop it there too'}", err=True
-        )
+        typer.echo(f"{_left_behind(own, theirs)}; {everywhere or 'stop it there too'}", err=True)
+
+
+def _left_behind(own: Document, theirs: Mapping[str, Document]) -> str:
+    """What becomes of a model that this node unloads, while other nodes still have it."""
+    held = [{"layers": model["layers"], "progress": 1.0} for model in theirs.values() if model["layers"]]
+    gaps = absent({"missing": [own["layers"]] if own["layers"] else [], "loading": held})
+    if not gaps:
+        return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
+    return (
+        f"the room can no longer answer with it, unless {' or '.join(theirs)} has the memory to take over layers"
+        f" {', '.join(map(span, gaps))}. `meshd run {own['model']}` loads it here again"
+    )
 
 
 def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> None:

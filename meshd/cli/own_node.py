@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,11 +12,13 @@ import typer
 from meshd.cli import background
 from meshd.cli.background import RunningNode
 from meshd.cli.bring_up import bring_up
+from meshd.cli.common import state_dir
 from meshd.cli.install import reported
 from meshd.cli.loaded import foreign_urls, kept, returning
 from meshd.cli.loading import room_models
 from meshd.cli.restart import wait_for
-from meshd.errors import LocalError
+from meshd.client import NoEntry
+from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
 from meshd.identity.state_folder import holder_of
 from meshd.install.services.choice import controlled
@@ -36,6 +39,16 @@ def ensure(folder: Path) -> RunningNode:
         node = background.start(folder)
     typer.echo(f"started this device's node at {node.url}; `meshd stop` ends it", err=True)
     return node
+
+
+def explained(error: NoEntry) -> NoEntry:
+    """Reword a refused connection if it was meant for this device's node, and that does not run."""
+    with suppress(MeshdError):  # with wrong settings the node has no address
+        folder = state_dir(None)
+        own, said = background.own_url(folder), error.message.replace("//localhost:", "//127.0.0.1:")
+        if said.startswith(f"{own}: ") and "refused" in said and holder_of(folder) is None:
+            return NoEntry(f"this device's node ({own}) is stopped: `meshd restart` or `meshd run MODEL` starts it")
+    return error
 
 
 def of_service(folder: Path) -> RunningNode:

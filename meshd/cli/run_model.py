@@ -30,6 +30,7 @@ from meshd.cli.choices import (
     require_download,
     require_engine,
     size_text,
+    weight_mb,
 )
 from meshd.cli.common import (
     Json,
@@ -44,11 +45,12 @@ from meshd.cli.common import (
     typed,
 )
 from meshd.cli.install import add_engine
-from meshd.cli.loaded import foreign_urls, listed_in, reach, returning
+from meshd.cli.loaded import foreign_urls, hive_of, listed_in, reach, returning
 from meshd.cli.loading import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
 from meshd.client import Client, NoEntry
+from meshd.doctor.layers import absent
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
@@ -240,9 +242,18 @@ class Launch:
 
     def choices(self) -> list[ModelChoice]:
         specs = [] if self._foreign else [model.spec for model in self._store.models()]
-        stored = [(spec.name, -(-spec.weight_bytes(spec.whole) // MB), DTYPES[spec.dtype].engine) for spec in specs]
+        stored = [(spec.name, weight_mb(spec), DTYPES[spec.dtype].engine) for spec in specs]
         mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
-        return [each for each in choices(self.means(), room_models(self._peers()), stored) if each.name not in mute]
+        served = list(room_models(self._peers()))
+        return [each for each in choices(self.means(), served, stored, self._broken(served)) if each.name not in mute]
+
+    def _broken(self, served: Sequence[str]) -> dict[str, int | None]:
+        """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
+        if self._room is None:
+            return {}
+        sizes = {model["model"]: model.get("weight_mb") for model in models_of(self._room.get("/status"))}
+        hives = [hive for name in served if (hive := hive_of(self._room, name))]
+        return {hive["model"]: sizes.get(hive["model"]) for hive in hives if absent(hive) and not hive.get("idle")}
 
     def serve(self, given: str | None, *, here: bool) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""

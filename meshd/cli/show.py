@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshd.cli import background, common
-from meshd.cli.choices import Means, choice, size_text
+from meshd.cli.choices import Means, choice, size_text, weight_mb
 from meshd.cli.common import Json, NodeUrl, StateDir, state_dir, text_of
 from meshd.cli.loaded import foreign_urls, reach
 from meshd.cli.run_model import Launch
@@ -44,6 +44,7 @@ class ModelFacts:
     draft: str | None = None
     fits: str | None = None
     tried: bool | None = None  # of the catalog's models
+    room_context_length: int | None = None  # of a stored model, while this device's node runs
 
 
 def show(
@@ -60,10 +61,11 @@ def show(
     store = background.store(folder)
     with ExitStack() as stack:
         means = Launch(stack, folder, foreign, []).means()
-        if not foreign and (stored := store.find(store.name_of(typed))):
-            facts: ModelFacts | None = _stored(stored)
-        else:
-            facts = _in_room(stack.enter_context(room), typed) if (room := reach(foreign, folder)) else None
+        stored = None if foreign else store.find(store.name_of(typed))
+        room = reach(foreign, folder)
+        facts = _in_room(stack.enter_context(room), stored.name if stored else typed) if room else None
+        if stored:
+            facts = replace(_stored(stored), room_context_length=facts.context_length if facts else None)
     if facts is None and not foreign and (found := find_elsewhere(typed, quantised=means.engines != {"torch"})):
         facts = _elsewhere(found)
     facts = (
@@ -83,7 +85,7 @@ def _stored(model: StoredModel) -> ModelFacts:
         template = try_chat(model.path)
         more = {"tools": template.tools, "thinking": template.thinks, "vision": model.manifest.projector}
         can = ["completion", *(name for name, able in more.items() if able)]
-    size_mb, kind = _mb(spec.weight_bytes(spec.whole)), model.quantisation or spec.dtype.upper()
+    size_mb, kind = weight_mb(spec), model.quantisation or spec.dtype.upper()
     facts = ModelFacts(model.name, model.name, "this device", size_mb, kind, spec.context, can)
     return replace(facts, engine=DTYPES[spec.dtype].engine, digest=spec.digest)
 
@@ -172,6 +174,13 @@ def _mb(size_bytes: int | None) -> int | None:
     return -(-size_bytes // MB) if size_bytes else None
 
 
+def _context_text(facts: ModelFacts) -> str | None:
+    own, held = facts.context_length, facts.room_context_length
+    if own and held and held < own:
+        return f"{held} tokens in this room; the model allows {own}"
+    return f"{own} tokens" if own else None
+
+
 def _text(facts: ModelFacts) -> object:
     from rich.text import Text
 
@@ -181,7 +190,7 @@ def _text(facts: ModelFacts) -> object:
         "from": facts.source + (" (its files were not tried with meshd)" if facts.tried is False else ""),
         "weights": size_text(facts.size_mb) if facts.size_mb else None,
         "quantisation": facts.quantization,
-        "context": f"{facts.context_length} tokens" if facts.context_length else None,
+        "context": _context_text(facts),
         "capabilities": ", ".join(facts.capabilities) or None,
         "licence": facts.license,
         "fits": facts.fits,

@@ -1,8 +1,8 @@
-"""The short form of ``meshd status``: five lines, then one for each further model and each warning."""
+"""The short form of ``meshd status``: five lines, then one for each further model, each error and each warning."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from rich.console import RenderableType
@@ -12,17 +12,20 @@ from rich.text import Text
 Document = Mapping[str, Any]
 
 _UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
+_NO_ANSWER: Final = ("listed_model", "missing_layers")  # the doctor's codes for a model that cannot answer
 
 
-def status_summary(status: Document) -> RenderableType:
-    """Render ``/status`` for a person. Fields that an older node lacks are left out."""
+def status_summary(status: Document, findings: Sequence[Document] = (), capacity_mb: int = 0) -> RenderableType:
+    """Render ``/status`` for a person, with the doctor's ``findings``. Fields that an older node lacks are left out."""
+    stops = [finding for finding in findings if finding["code"] in _NO_ANSWER]
     models = status.get("models") or [status]
     rows = [
-        ("node", _node(status)),
+        ("node", _node(status, answers=not stops)),
         *(("model", _model(model, status)) for model in models),
         ("engine", _engine(status)),
-        ("memory", _memory(status)),
+        ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
+        *((each["severity"], f"{each['text']}; {each['remedy']}: `{each['command']}`") for each in stops),
         *(("warning", warning) for warning in status.get("warnings", ())),
     ]
     if str(beacon := status.get("beacon")).startswith("unavailable"):
@@ -35,16 +38,18 @@ def status_summary(status: Document) -> RenderableType:
     return table
 
 
-def _node(status: Document) -> str:
+def _node(status: Document, *, answers: bool) -> str:
     return _listed(
         f"{status['name']} is {_state(status)}",
+        not answers and status["state"] == "ready" and "but a model cannot answer",
         status.get("version") and f"meshd {status['version']}",
         status.get("uptime_s") and f"up for {_duration(status['uptime_s'])}",
     )
 
 
 def _state(of: Document) -> str:
-    state = {"observer": "without layers", "failed": "out of order"}.get(of["state"], of["state"])
+    words = {"observer": "without layers", "failed": "out of order", "proving": "checking its layers"}
+    state = words.get(of["state"], of["state"])
     return f"{state} ({of['reason']})" if of.get("reason") else str(state)
 
 
@@ -55,6 +60,7 @@ def _model(model: Document, status: Document) -> str:
     return _listed(
         model["model"],
         layers and f"layers {layers[0]}..{layers[1]}",
+        model.get("context_length") and f"context of {model['context_length']} tokens",
         loading and f"loading layers {loading['layers'][0]}..{loading['layers'][1]} ({loading['progress']:.0%})",
         pull and f"fetching ({pull['progress']:.0%})",
         not (layers or loading or pull) and "no layers on this device",
@@ -69,10 +75,11 @@ def _engine(status: Document) -> str:
     return _listed(f"{status['engine']} on {status.get('device') or 'cpu'}", threads and _count(threads, "thread"))
 
 
-def _memory(status: Document) -> str:
+def _memory(status: Document, capacity_mb: int) -> str:
     free, total = status.get("ram_free_mb", 0) / 1024, status.get("ram_total_mb", 0) / 1024
     return _listed(
         f"{free:.1f} of {total:.1f} GB free" if total else "not measured yet",
+        capacity_mb and f"models may take {capacity_mb} MB (capacity_mb)",
         status.get("kv_total_mb") and f"conversations use {status.get('kv_used_mb', 0)} of {status['kv_total_mb']} MB",
     )
 

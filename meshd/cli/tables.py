@@ -69,7 +69,13 @@ def status(
 ) -> None:
     """This node: its state, memory, work and warnings."""
     with connect(url, timeout_s=10) as room:
-        show(lambda: room.get("/status"), status_table if everything else status_summary, as_json=as_json, watch=watch)
+
+        def draw(own: Mapping[str, Any]) -> RenderableType:
+            whole = room.get("/mesh/room")
+            capacity_mb = (whole["peers"]["self"] or {}).get("capacity_mb") or 0
+            return status_summary(own, whole.get("findings", ()), capacity_mb)
+
+        show(lambda: room.get("/status"), status_table if everything else draw, as_json=as_json, watch=watch)
 
 
 def hive_verdict(document: Mapping[str, Any]) -> int:
@@ -140,12 +146,12 @@ def headline(hive: Mapping[str, Any]) -> Text:
 
 
 def hive_table(document: Mapping[str, Any]) -> RenderableType:
-    """Render the status, a bar per stage and a line per problem."""
+    """Render the status, a row per stage and a line per problem."""
     table = Table(box=None, pad_edge=False)
     for heading in ("layers", "replicas"):
         table.add_column(heading)
     for start, end, replicas in document["stages"]:
-        table.add_row(f"{start}..{end}", "#" * replicas + f" {replicas}")
+        table.add_row(f"{start}..{end}", str(replicas))
     notes = [f"missing {_layers(pair)}" for pair in absent(document)]
     notes += [f"{_layers(single)} only on {single[2]}" for single in document["single"]]
     notes += [

@@ -17,6 +17,7 @@ from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
 from meshd.api.message import Response
 from meshd.api.node import Embeddings, Forwarder, NodeFacts
+from meshd.chain.context import best_route
 from meshd.chain.request import Chain
 from meshd.config import Config
 from meshd.copies.disk_cache import DiskCache
@@ -180,6 +181,7 @@ class ThisNode:
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
                 *(warning for each in hosts for warning in (*each.serving.integrity.warnings, *each.drafts.warnings)),
+                *(warning for each in hosts for warning in _context_warnings(each)),
                 *self._supply.warnings,
                 *self._disk.warnings,
                 *self._yielding.warnings,
@@ -299,6 +301,17 @@ def _advert_warnings(advert: Advert) -> list[str]:
         " together; `meshd stop MODEL` unloads one"
         for offer in advert.offers[offers_that_fit(advert) :]
     ]
+
+
+def _context_warnings(host: ModelHost) -> list[str]:
+    """Warn if the room's memory holds a shorter conversation than ``--context`` asks for, and the model allows."""
+    spec, asked = host.served.spec, host.config.context
+    if spec is None or asked is None or host.served.embedder or not best_route(host.roster.directory, spec)[0]:
+        return []
+    if (held := host.chain.context_length(spec)) >= spec.context:
+        return []
+    cure = "add a device with `meshd invite`, or raise --capacity-mb or --kv-reserve"
+    return [f"the room holds only {held} tokens of context for {spec.name}, but --context asks for {asked}: {cure}"]
 
 
 def with_work(health: Health, engines: Iterable[Engine], in_flight: int) -> Health:

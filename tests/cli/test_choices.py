@@ -6,6 +6,7 @@ import pytest
 
 from meshd.cli.bring_up import _on_node
 from meshd.cli.choices import Means, choices
+from meshd.cli.loaded import _left_behind
 from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
 
 
@@ -23,6 +24,23 @@ def test_what_is_there_is_offered_first_and_once():
     found = choices(Means({"torch"}, 100, 100), ["Qwen/Qwen3-8B-GGUF:Q4_K_M"], [("mine", 50, "torch")])
     assert [each.name for each in found if each.runs] == [found[0].name, "mine"]
     assert "qwen3-8b" not in [each.name for each in found]
+
+
+def test_a_model_that_cannot_answer_is_not_offered_as_served():
+    found = choices(
+        Means({"llama"}, 224, 224), ["large", "torn"], [("large", 367, "llama")], {"large": None, "torn": 9}
+    )
+    assert [(each.runs, each.fits, each.note) for each in found[:2]] == [
+        (False, "143 MB short", "cannot answer"),
+        (False, "see `meshd doctor`", "cannot answer"),
+    ]
+
+
+def test_unloading_says_whether_the_other_nodes_have_every_layer():
+    own = {"model": "m", "layers": [0, 17]}
+    assert "no longer answer" in (said := _left_behind(own, {"n2": {"layers": [15, 32]}}))
+    assert "layers 0..15." in said
+    assert "still runs on n2, n3" in _left_behind(own, {"n2": {"layers": [15, 32]}, "n3": {"layers": [0, 15]}})
 
 
 BROKEN = {"status": "broken", "num_layers": 10, "missing": [[2, 10]], "arriving": []}

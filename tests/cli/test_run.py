@@ -76,6 +76,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     second = meshd("run", "hash:2", "why not?")
     assert second.out == meshd("ask", "why not?", "--model", "hash:2", "--url", node.url).out != first.out
     assert "MB short" in meshd("run", "hash:70", "why not?", status=1).err
+    assert "MB short" in meshd("status", "--url", node.url).out
     assert meshd("stop", "hash:70", "--room").out == "took hash:70 off the room's list\n"
     assert "not on the room's list" in meshd("stop", "hash:70", "--room", status=1).err
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}

@@ -2,8 +2,11 @@
 
 from meshd.cli import run
 from meshd.cli.common import console
+from meshd.cli.local_room import free_ports
 from meshd.cli.status import status_summary
-from tests.api.rig import Rig, served
+from meshd.directory import Directory
+from tests.api.rig import Rig, member, served
+from tests.fakes.chain import N1, FakeChain
 
 
 def lines(**status):
@@ -48,3 +51,33 @@ def test_progress_reasons_and_warnings_are_never_hidden():
         "model c, no layers on this device, too large",
     ]
     assert shown[-2:] == ["warning [/x] slow", "warning the beacon is unavailable: off"]
+
+
+def told(rig, capsys, *words):
+    with served(rig) as url:
+        assert run([*words, "--url", url]) == 0
+    return " ".join(capsys.readouterr().out.split())
+
+
+def test_a_model_that_cannot_answer_is_an_error_beside_the_memory_limit(capsys):
+    said = told(Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 17))])), capsys, "status")
+    assert "n1 is ready, but a model cannot answer" in said
+    assert "error no node serves layers 17..30" in said
+    assert "models may take 1000 MB" in said
+    assert "context" not in said
+
+
+def test_the_context_is_the_one_that_the_room_holds(capsys, tmp_path):
+    rig = Rig(chain=FakeChain(context=64))
+    assert "context of 64 tokens" in told(rig, capsys, "status")
+    assert " 64 2 healthy" in told(rig, capsys, "ps", "--state-dir", str(tmp_path))
+
+
+def test_only_this_devices_own_node_is_called_stopped(capsys, monkeypatch, tmp_path):
+    own, other = (f"127.0.0.1:{port}" for port in free_ports("127.0.0.1", 2))
+    monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path))
+    monkeypatch.setenv("MESHD_HTTP", own)
+    assert run(["status", "--url", own]) == 1
+    assert "is stopped: `meshd restart`" in capsys.readouterr().err
+    assert run(["status", "--url", other]) == 1
+    assert "is a node running there?" in capsys.readouterr().err

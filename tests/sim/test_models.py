@@ -297,3 +297,13 @@ async def test_a_weightless_model_answers_beside_a_large_one(script):
     n1 = script.add(160, "--model", f"{flag(A)},hash:3,layer_mb=0", models=())
     await script.until(lambda: n1.layers)
     await script.answered(n1, 3)
+
+
+@story
+async def test_a_room_that_holds_less_than_the_context_setting_warns(script):
+    n1 = script.add(1, "--model", "hash:12,layer_mb=0.01", "--context", "8000", models=())
+    await trio.sleep(20.0)
+    status = await call(n1, "/status")
+    held = status["models"][0]["context_length"]
+    assert 0 < held < 8000
+    assert any(f"holds only {held} tokens" in warning for warning in status["warnings"])
