@@ -77,7 +77,8 @@ class ModelHost:
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
-        self.drafts = DraftService(config, self.roster, common[2], served=served, memory=memory, fetcher=fetcher)
+        aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
+        self.drafts = DraftService(config, self.roster, common[2], served=served, memory=memory, fetcher=aside)
         self.chain = ChainService(
             *common,
             served=served,
