@@ -75,6 +75,7 @@ from meshd.yielding.policy import OwnerNeed
 from meshd.yielding.service import YieldService
 
 TRIM_S: Final = 2.0
+ACCEPTED_S: Final = 5.0  # a shutdown waits so long for new connections to become requests, and no longer for downloads
 
 _log = logging.getLogger(__name__)
 
@@ -422,8 +423,11 @@ class Daemon:
             # A new client finds another entry faster than this node could forward it.
             self.server.shutdown(patience_s)
             with trio.move_on_after(patience_s):
-                await trio.sleep(0.05)  # for connections that were accepted a moment ago
-                while self.server.connections or self.app.in_flight or any(host.chain.running for host in self.hosts):
+                with trio.move_on_after(ACCEPTED_S):
+                    await trio.sleep(0.05)
+                    while self.server.connections:
+                        await trio.sleep(0.05)
+                while self.app.in_flight or any(host.chain.running for host in self.hosts):
                     await trio.sleep(0.05)
             await self.network.gossip.leave()
             await self.network.links.drain("leaving", grace_s=0.5)
