@@ -132,8 +132,7 @@ def plan(
         raise UsageError(f"--speeds: {len(relative)} speeds for {len(capacities)} nodes")
     if without is not None and not 1 <= without <= len(capacities):
         raise UsageError(f"--without: {without} is not one of the {len(capacities)} nodes")
-    if len(model) > MAX_MODELS:
-        raise UsageError(f"{len(model)} models are given; a node serves at most {MAX_MODELS}")
+    _check_models(model, draft)
     found_here = [_local(name, state, as_json=as_json) for name in model]
     footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
     gone = without - 1 if without is not None else None
@@ -280,6 +279,13 @@ def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Particip
         if layers is not None or peer["state"] == "alive":
             found.append(Participant(peer["node_id"], peer["capacity_mb"] or 0, sane_ms(peer["layer_ms"] or 0), layers))
     return found
+
+
+def _check_models(names: Sequence[str], draft: str | None) -> None:
+    if len(names) > MAX_MODELS:
+        raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
+    if len(names) > 1 and draft not in (None, "off"):
+        raise UsageError("--draft: a draft model is planned beside one model only")
 
 
 def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[[str], float] = float) -> list[float]:

@@ -55,6 +55,8 @@ def test_a_plan_of_several_models_says_which_load_on_demand(capsys: pytest.Captu
     assert [each["state"] for each in json.loads(capsys.readouterr().out)["models"]] == ["loaded", "loaded", "idle"]
     assert run([*words, "hash:20", "--without", "1"]) == 1
     assert "too large for these nodes: hash:20" in capsys.readouterr().err
+    assert run([*words, "--draft", "hash:right=70"]) == 2
+    assert "beside one model only" in capsys.readouterr().err
 
 
 def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
