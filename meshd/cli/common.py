@@ -322,13 +322,13 @@ def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
 def lines(
     write: Callable[[str], None], clock: Callable[[], float] = time.monotonic, *, of_bytes: bool = True
 ) -> Progress:
-    """Progress as text: a line when a stage begins, when it is done, and every few seconds between."""
+    """Progress as text: a line when a stage begins, when it is done, and every few seconds between if it has a total."""
     shown: dict[str, tuple[float, bool]] = {}  # stage -> when its last line was written, and whether it was done then
 
     def progress(stage: str, done_bytes: int, total_bytes: int) -> None:
         now, done = clock(), 0 < total_bytes <= done_bytes
         written_at, was_done = shown.get(stage, (now - LINE_EVERY_S, False))
-        if was_done or (not done and now - written_at < LINE_EVERY_S):
+        if was_done or (stage in shown and not total_bytes) or (not done and now - written_at < LINE_EVERY_S):
             return
         shown[stage] = now, done
         size = f" of {total_bytes / MB:.0f} MB" if of_bytes else ""

@@ -120,7 +120,9 @@ def returning(folder: Path) -> list[str]:
 
 def _no_node(folder: Path) -> str:
     names = ", ".join([*kept(folder), *returning(folder)])
-    return f"{_NO_NODE}: `meshd run MODEL` starts one" + (f", and brings back {names}" if names else "")
+    return f"{_NO_NODE}: `meshd restart` or `meshd run MODEL` starts one" + (
+        f", and brings back {names}" if names else ""
+    )
 
 
 def _loaded(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any]]:

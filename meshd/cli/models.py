@@ -16,7 +16,7 @@ from rich.table import Table
 
 from meshd.cli import background
 from meshd.cli.common import Json, StateDir, bars, console, model_name, state_dir
-from meshd.cli.loading import models_of
+from meshd.cli.loading import models_of, present
 from meshd.config import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election.capacity import uncut_note
@@ -136,6 +136,8 @@ def remove(
         model = store.find(meant)
         server = _server_of(model, folder) if model is not None else None
         typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
+        if others := _neighbours(folder):
+            warn(f"what {', '.join(others)} may have of {meant} stays there: run `meshd rm {meant}` on each device")
         if meant in map(stored_name, _listed_at(folder)):
             warn(f"{meant} is still on the room's list: `meshd stop {meant} --room` takes it off")
         if server is not None:
@@ -143,6 +145,15 @@ def remove(
                 f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
                 " settings or its room ask for the model, its next start fetches it again"
             )
+
+
+def _neighbours(state: Path) -> list[str]:
+    """The names of the room's other nodes, if this device's node runs."""
+    with suppress(MeshdError):
+        if background.status(state) is not None and (node := background.find(state)) is not None:
+            with node.client() as room:
+                return [peer["name"] for peer in present({**room.get("/mesh/peers"), "self": None})]
+    return []
 
 
 def _listed_at(state: Path) -> dict[str, str]:

@@ -56,7 +56,7 @@ from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import listed
+from meshd.models.catalog import listed, row_of
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.typed_names import label, note_typed
@@ -381,6 +381,8 @@ class Launch:
         if found is not None and found.gguf:
             self._accept(base, True, found.size_bytes)
         elif (row := listed(base)) is not None:
+            if alike := next((name for name in known if row_of(name) == row), None):
+                _note(f"{given} is not here yet, but {alike} is: `meshd run {alike}` needs no download")
             gguf = not row.checkpoint_mb or (base == given and means.engines != {"torch"})
             self._accept(base, gguf, row.size_mb(gguf=gguf) * MB)
         if self._settings.offline and not local:

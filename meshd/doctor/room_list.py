@@ -13,7 +13,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
     for model in documents.listed:
         if model["state"] == "failed":
             text = f"{model['name']} cannot be served: {model['reason']}"
-            remedy = "mend that, or take it off the room's list"
+            remedy = "if you no longer want the model, take it off the room's list"
             yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model["name"], "--room"))
             continue  # its reason names the devices
         for node in model["left_out"] if model["state"] != "idle" and model["replicas"] < 2 else ():

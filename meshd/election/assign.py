@@ -92,7 +92,7 @@ def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
 WHY_WORDS: Final = {
-    "gap": "no node holds them",
+    "gap": "the first replica",
     "thin": "too few replicas",
     "extra": "one more replica",
     "slow": "the slowest layers",

@@ -38,3 +38,11 @@ def test_a_pipe_gets_a_line_now_and_then() -> None:
         "trial run",
         *(f"trial run {100 * layer // 30} % of 30 MB" for layer in (5, 10, 15, 20, 25, 30)),
     ]
+
+
+def test_a_stage_without_a_total_is_named_once():
+    written, times = [], iter([0.0, 6.0, 12.0])
+    progress = lines(written.append, lambda: next(times))
+    for _ in range(3):
+        progress("starting", 0, 0)
+    assert written == ["starting"]

@@ -171,3 +171,18 @@ def test_a_model_that_is_still_looked_for_is_no_error(meshd):
     background.start(Path("one"), ["--model", "absent", "--offline"])
     (row,) = meshd("ps", "--json")
     assert (row["model"], row["state"], row["room"]) == ("absent", "starting", None)
+
+
+def test_another_file_of_the_wanted_model_is_named_before_a_download(meshd, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHD_OFFLINE", "true")
+    source = write_model(tmp_path / "SmolLM2-360M-Instruct-mine")
+    pull(str(source), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
+    assert "`meshd run SmolLM2-360M-Instruct-mine` needs no download" in meshd("run", "smollm2-360m", status=1).err
+
+
+def test_rm_says_that_other_devices_keep_their_files(meshd, tmp_path):
+    pull(str(write_model(tmp_path / "a")), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
+    with background.start(Path("one")).client() as one:
+        background.start(Path("two"), ["--join", one.get("/status")["mesh"], "--name", "two"])
+        until(lambda: one.get("/mesh/peers")["peers"], "the nodes have met")
+    assert "what two may have of a stays there" in meshd("rm", "a").err
