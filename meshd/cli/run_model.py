@@ -359,7 +359,8 @@ class Launch:
         if model is None:
             wanted = base + suffix if listed(base) else base
             self._check_source(wanted, means, [*served, *self._store.names()])
-            model = models.fetch(wanted, self._store, accept=partial(self._accept, base), reuse=True)
+            accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
+            model = models.fetch(wanted, self._store, accept=accept, reuse=True)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.means(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
@@ -394,6 +395,12 @@ class Launch:
         if size_bytes <= means.room_mb * MB:
             means = self._with_engine(means, engine_for_download(means, gguf=gguf))
         require_download(means, name, gguf, size_bytes)
+
+    def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
+        """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
+        if (short_mb := -(-size_bytes // MB) - self.means().room_mb) > 0:
+            _note(f"the room is at least {size_text(short_mb)} short for this file; it will wait for another device")
+        self._accept(name, gguf, 0)
 
     def _with_engine(self, means: Means, engine: str) -> Means:
         """Install a missing engine, unless this device may not do so by itself."""

@@ -13,6 +13,7 @@ from meshd.identity.state_folder import holder_of
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.checkpoints import write_model
+from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 
 pytestmark = pytest.mark.daemon
@@ -186,3 +187,12 @@ def test_rm_says_that_other_devices_keep_their_files(meshd, tmp_path):
         background.start(Path("two"), ["--join", one.get("/status")["mesh"], "--name", "two"])
         until(lambda: one.get("/mesh/peers")["peers"], "the nodes have met")
     assert "what two may have of a stays there" in meshd("rm", "a").err
+
+
+@pytest.mark.gguf
+def test_a_file_that_is_too_large_is_named_first_and_waits_for_a_device(meshd, monkeypatch):
+    monkeypatch.setenv("MESHD_CAPACITY_MB", "1")
+    file = tiny_gguf(Path("large.gguf"), "llama", layers=24)
+    said = meshd("run", str(file), "why?", status=1).err
+    assert said.index("it will wait for another device") < said.index("trial run")
+    assert [row["name"] for row in meshd("list", "--json")] == ["large"]
