@@ -167,6 +167,9 @@ class Busy(MeshdError):
         self.retry_after_s = retry_after_s
 
 
+NO_REPLICA = "no live replica"
+
+
 class StageUnavailable(MeshdError):
     """Layers that no live, admitted replica holds. ``progress`` (0..1) while nodes are loading all of them."""
 
@@ -186,7 +189,7 @@ class StageUnavailable(MeshdError):
         stages = ", ".join(str(layers) for layers in missing) or "of the model"
         if progress is not None:
             why = f"still loading, {progress * 100:.0f} %; `meshd wait --ready` returns when it is done"
-        super().__init__(f"stage {stages} unavailable: {why or 'no live replica'}")
+        super().__init__(f"stage {stages} unavailable: {why or NO_REPLICA}")
         self.missing = missing
         self.pending = pending
         self.progress = progress

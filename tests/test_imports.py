@@ -22,7 +22,7 @@ PURE = [
         "links.": "frame multiplex interface codec fault",
         "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core"
         " sightings sites beacons.messages",
-        "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner",
+        "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast",
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",

@@ -61,6 +61,7 @@ from meshd.inference.text.text import TemplateFacts
 from meshd.models.catalog import is_short_name
 from meshd.models.names import find_model, nearest_model
 from meshd.models.typed_names import label
+from meshd.routing.gone import explained
 from meshd.vocabulary import is_model_name
 
 _Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
@@ -392,7 +393,7 @@ class App:
                 return hive.digest
         if (local := self._local(model)) and owner(local) is None and (spec := local.spec()):
             return spec.digest  # the owning entry decides which layers are worth waiting for
-        raise StageUnavailable(list(meant[0].missing))
+        raise explained(StageUnavailable(list(meant[0].missing)), self._first.directory(), meant[0].digest)
 
     def _queried(self, request: Request) -> str:
         """Return the digest that ``?model=`` means; "" without it."""

@@ -22,10 +22,11 @@ from meshd.chain.context import best_route
 from meshd.directory import Directory, Member
 from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents
-from meshd.doctor.layers import arriving, hangs_on, summary
+from meshd.doctor.layers import absent, arriving, hangs_on, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
+from meshd.routing.gone import gone_holders, gone_json
 from meshd.routing.splits import can_split
 from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
 
@@ -240,7 +241,8 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
         "others": _others(present, hive.digest),
     }
     document["arriving"] = arriving({"missing": document["missing"], "loading": _coming(serving)})
-    return {**document, "summary": summary(document)}
+    gaps = [] if hive.idle else [LayerRange(*gap) for gap in absent(document)]
+    return {**document, "summary": summary(document), **gone_json(gone_holders(directory, hive.digest, gaps))}
 
 
 def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:

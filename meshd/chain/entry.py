@@ -68,6 +68,7 @@ from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
 from meshd.routing.bandit import label
+from meshd.routing.gone import explained
 from meshd.routing.planner import PlannedRoute, Planner
 from meshd.routing.splits import Guessing, RequestShape, can_split
 from meshd.signals import Signal
@@ -342,6 +343,8 @@ class Entry:
                     await self._one_session(answer, answer.request, answer.session)
                 else:
                     await self._session_a_token(answer)
+        except StageUnavailable as error:
+            answer.put(explained(error, self._parts.roster.directory, answer.spec.digest))
         except MeshdError as error:
             answer.put(error)
         except Exception as error:  # a mistake in one request must not end the others

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import typer
@@ -138,8 +139,9 @@ def _wait(look: Look, waking: Callable[[], bool] = lambda: False) -> tuple[Docum
                 if loaded:
                     progress("loading", 100, 100)
                 return model, False
-            if (idle and waking()) or before != (waiting, idle):
-                before, since = (waiting, idle), now
+            state = replace(waiting, error=""), idle  # an error may count the seconds since a device has gone
+            if (idle and waking()) or before != state:
+                before, since = state, now
             waited_s = now - since
             if idle and waited_s >= _IDLE_S:
                 return model, True

@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final
 from urllib.parse import quote, urlsplit
 
 import typer
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from meshd.cli import background
 from meshd.cli.choices import size_text, weight_mb
@@ -204,6 +205,8 @@ def list_models(
     for name, listed in _listed(url, state).items():
         row = rows.setdefault(name, {"name": name, "digest": listed["digest"], "dtype": None, "bytes": 0, "path": None})
         row["room"] = (listed["state"] != "failed" and row.get("room")) or listed["state"]
+        if gone := listed.get("gone"):
+            row["gone"] = gone
     show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
 
 
@@ -218,7 +221,10 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
         }
         for row in rows
     ]
-    return _models_table(cells, "name") if cells else "no models yet: `meshd run` offers some"
+    if not cells:
+        return "no models yet: `meshd run` offers some"
+    notes = [Text(f"{row['name']}: {gone['text']}: {gone['remedy']}") for row in rows if (gone := row.get("gone"))]
+    return Group(_models_table(cells, "name"), *notes)
 
 
 def _weights(row: Document) -> str:

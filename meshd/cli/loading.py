@@ -81,6 +81,8 @@ def waiting_for(own: Document, hive: Document | None) -> Waiting | None:
         return Waiting("starting", None, STALL_S, stalled)
     missing = f"no node takes layers {', '.join(map(span, gaps))} of {name}" + (f" ({reason})" if reason else "")
     cure = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
+    if gone := hive.get("gone"):
+        cure = f"{gone['text']}: {gone['remedy']}. Otherwise {cure}"
     if own["state"] == "draining":
         cure = "`meshd resume` lets this node work again"
     return Waiting("starting", None, ELECTION_S, f"{missing}: {cure}")

@@ -75,6 +75,12 @@ def _add_replica(documents: Documents, layers: Sequence[int]) -> tuple[str, str,
     return remedy, shell("meshd", "run", str(documents.hive.get("model"))), (name,)
 
 
+def bring_back(code: str, text: str, gone: Document) -> Finding:
+    """Return the finding for layers that went with their devices. ``gone``: that field of a model's document."""
+    command = shell("meshd", "restart")
+    return Finding(code, "error", f"{text}. {gone['text']}", gone["remedy"], command, tuple(gone["names"]))
+
+
 def _missing(documents: Documents) -> Iterator[Finding]:
     hive = documents.hive
     if hive.get("status") == "no model":
@@ -90,6 +96,11 @@ def _missing(documents: Documents) -> Iterator[Finding]:
         text = f"layers {span(part['layers'])} are {loading_words(part)}: no request can be answered yet"
         remedy = f"wait for {', '.join(names) or 'the proof of their nodes'}"
         yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"), names)
+    gone = hive.get("gone") if listed.get(hive.get("digest")) != "loading" else None
+    if gone and not _drained(documents, absent(hive)):
+        text = f"no node serves layers {', '.join(map(span, absent(hive)))}: no request can be answered"
+        yield bring_back("missing_layers", text, gone)
+        return
     for gap in absent(hive):
         text = f"no node serves layers {span(gap)}: no request can be answered"
         if drained := _drained(documents, [gap]):

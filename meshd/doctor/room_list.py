@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from meshd.doctor.finding import Documents, Finding, at, shell
+from meshd.doctor.layers import bring_back
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
     """Yield findings, most urgent first."""
     by_name = {peer.get("name"): peer for peer in documents.everybody}
     for model in documents.listed:
+        if gone := model.get("gone"):
+            yield bring_back("listed_model", f"{model['name']} cannot be served", gone)
+            continue
         if model["state"] == "failed":
             text = f"{model['name']} cannot be served: {model['reason']}"
             remedy = "if you no longer want the model, take it off the room's list"

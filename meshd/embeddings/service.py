@@ -32,6 +32,7 @@ from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, TokenInput
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.messages import Rows
 from meshd.links.interface import Links, Message, Stream
+from meshd.routing.gone import explained
 from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId, NodeStatus
 
@@ -138,7 +139,7 @@ class EmbeddingService:
         if fitting or loads or request.spread.calls:
             request.served_at = now
         if now - request.served_at > GAP_S:
-            return StageUnavailable([spec.whole])
+            return explained(StageUnavailable([spec.whole]), self._roster.directory, spec.digest)
         limit_s = STALL_S + _SLOWER * request.longest * max((replica.token_s for replica in fitting), default=0.0)
         if now - request.moved_at > limit_s:
             return request.last_failure or DeadlineExceeded(f"no replica of {spec.name} answered in {limit_s:.0f} s")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import trio
@@ -22,7 +22,8 @@ from meshd.models.typed_names import labels
 from meshd.node.status import ThisNode
 from meshd.room_list.messages import INSTALLING, MAX_RECORDS, STOPPED, KnownModel, ListRecord
 from meshd.room_list.service import ListService, wall_us
-from meshd.vocabulary import MB
+from meshd.routing.gone import GoneHolder, gone_holders, gone_json, gone_words, remedy
+from meshd.vocabulary import MB, LayerRange
 
 LOOK_S: Final = 0.25
 STALL_S: Final = 150.0
@@ -33,13 +34,23 @@ _OLDER: Final = "its meshd is older than the room's list: upgrade it, or load th
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """How far a model is from answering. ``state``: idle, loading, ready or failed. ``taken``: a node takes requests for it."""
+    """How far a model is from answering. ``state``: idle, loading, ready or failed. ``taken``: a node takes requests for it.
+
+    ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
+    """
 
     state: str
     replicas: int = 0
     progress: float | None = None
     reason: str = ""
     taken: bool = False
+    gone: Sequence[GoneHolder] = field(default=(), compare=False)
+
+    def words(self, *, addresses: bool = True) -> str:
+        """The reason, after the devices whose return would mend it."""
+        if not self.gone:
+            return self.reason
+        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason}"
 
 
 class RoomModels:
@@ -102,7 +113,8 @@ class RoomModels:
             "replicas": standing.replicas,
             "left_out": [{"name": name, "reason": why} for name, why in (self.left_out(known.digest) or {}).items()],
             **({"progress": round(standing.progress, 3)} if standing.progress is not None else {}),
-            **({"reason": standing.reason} if standing.reason else {}),
+            **({"reason": standing.words()} if standing.reason else {}),
+            **gone_json(standing.gone),
         }
 
     def left_out(self, digest: str) -> dict[str, str] | None:
@@ -138,7 +150,9 @@ class RoomModels:
         if INSTALLING in left_out.values():
             return Standing("loading", progress=0.0, reason="devices are installing its engine")
         reason = self._shortage(known, left_out)
-        return Standing("failed", reason=reason) if reason else loading
+        lost = [LayerRange(*gap) for gap in gaps] or [LayerRange(0, max(known.num_layers, 1))]
+        gone = gone_holders(self._node.directory(), known.digest, lost)
+        return Standing("failed", reason=reason, gone=gone) if reason else loading
 
     def _is_chosen(self, known: KnownModel) -> bool:
         """Whether nodes are about to serve a model that none offers yet."""
@@ -228,7 +242,7 @@ class RoomModels:
             if standing != before:
                 before, since = standing, now
             if standing.state == "failed" and now - since >= FAILED_S:
-                raise NotReady(f"{known.name} cannot be loaded: {standing.reason}")
+                raise NotReady(f"{known.name} cannot be loaded: {standing.words(addresses=False)}")
             if now - since >= STALL_S:
                 raise NotReady(f"{known.name} has not advanced for {STALL_S:g} s; `meshd doctor` looks for the cause")
             await trio.sleep(LOOK_S)

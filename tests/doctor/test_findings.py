@@ -72,6 +72,14 @@ def test_no_device_is_advised_while_the_room_shares_a_listed_model_out() -> None
     assert (finding.severity, finding.command) == ("warning", "meshd wait --ready")
 
 
+def test_layers_that_went_with_a_device_name_it_and_spare_the_router() -> None:
+    gone = {"names": ["n2"], "text": "n2 held layers 15..30 and is gone", "remedy": "switch it on"}
+    error, alone = findings(changed(1, state="dead")[:2], of={**MISSING, "gone": gone})
+    assert (error.code, error.command, error.nodes) == ("missing_layers", "meshd restart", ("n2",))
+    assert gone["text"] in error.text
+    assert (alone.code, alone.nodes) == ("peers_gone", ("n2",))
+
+
 def test_a_healthy_room_has_no_findings() -> None:
     assert findings(probes=tuple(Probe(f"n{i}", "ok", "ok", 0.4) for i in (2, 3, 4))) == []
 

@@ -1,5 +1,6 @@
 """The room's list in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six."""
 
+import re
 from unittest import mock
 
 import pytest
@@ -119,6 +120,37 @@ async def test_a_room_that_is_too_small_says_by_how_much_and_who_is_left_out(scr
     assert [each["command"] for each in errors] == ["meshd stop hash:12 --room"]
     script.add(60, models=())
     await script.until(lambda: script.room.replicas(A))
+
+
+async def is_named_until_it_returns(script, end):
+    n1, n2 = await room_of(script, 90, 90)
+    await administer(n1, "load", model=flag(A), room=True)
+    await script.answered(n1, A)
+    await end(n2)
+    await trio.sleep(40.0)
+    room = await call(n1, "/mesh/room")
+    (row,), (error,) = room["room_models"], [each for each in room["findings"] if each["severity"] == "error"]
+    for text in (row["reason"], error["text"], room["hive"]["gone"]["text"]):
+        assert re.search(r"n2 \(\S+\) held layers \d+\.\.\d+ and has been gone for (3[5-9]|4\d) s", text)
+    assert (error["command"], error["nodes"]) == ("meshd restart", ["n2"])
+    assert "multicast" not in str(room["findings"])
+    refused = await script.ask(n1, A)
+    assert refused.error == "stage_unavailable"
+    assert re.match(r"stage \S+ unavailable: no live replica\. n2 held layers .* `meshd restart`", refused.message)
+    script._start(n2)
+    await script.until(lambda: script.room.replicas(A))
+    await trio.sleep(2.0)
+    assert "gone" not in (await rows(n1))["hash:12"]
+
+
+@story
+async def test_a_device_that_died_with_layers_is_named_until_it_returns(script):
+    await is_named_until_it_returns(script, lambda device: device.kill(power=True))
+
+
+@story
+async def test_a_device_that_left_with_layers_is_named_until_it_returns(script):
+    await is_named_until_it_returns(script, lambda device: administer(device, "stop"))
 
 
 @story

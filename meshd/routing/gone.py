@@ -1,0 +1,75 @@
+"""Which devices took a model's missing layers with them, in the words that errors, the room's list and the doctor share.
+
+Gossip remembers a dead or departed member, with its last advert, for a quarter of an hour. After that no device is named.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.directory import Directory
+from meshd.errors import NO_REPLICA, StageUnavailable
+from meshd.vocabulary import LayerRange, NodeStatus
+
+_NAMED: Final = 3  # further devices are only counted
+
+
+@dataclass(frozen=True, slots=True)
+class GoneHolder:
+    """A device that has died or left. ``gone_s``: since its last packet; None if only others had heard it."""
+
+    name: str
+    host: str
+    layers: LayerRange
+    gone_s: float | None
+
+    def words(self, *, address: bool) -> str:
+        where = f" ({self.host})" if address and self.host else ""
+        since = "is gone" if self.gone_s is None else f"has been gone for {_duration(self.gone_s)}"
+        return f"{self.name}{where} held layers {self.layers} and {since}"
+
+
+def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange]) -> list[GoneHolder]:
+    """Return the gone devices that held some of the ``missing`` layers of a model, the last to go first."""
+    found = []
+    for member in directory.focused(digest).peers:
+        offer, layers = member.advert.offer, member.advert.offer.layers
+        if member.reported_state not in (NodeStatus.DEAD, NodeStatus.LEFT) or offer.digest != digest or layers is None:
+            continue
+        if any(layers.start < gap.end and gap.start < layers.end for gap in missing):
+            address = member.source or next(iter(member.advert.addresses), None)
+            name = directory.label(member.node_id)
+            found.append(GoneHolder(name, address.host if address else "", layers, member.last_heard_s))
+    return sorted(found, key=lambda each: (each.gone_s is None, each.gone_s or 0.0))
+
+
+def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
+    """Say who has gone, without the remedy."""
+    more = [f"and {len(gone) - _NAMED} more"] if len(gone) > _NAMED else []
+    return "; ".join([*(each.words(address=addresses) for each in gone[:_NAMED]), *more])
+
+
+def remedy(gone: Sequence[GoneHolder]) -> str:
+    """Say how to bring them back."""
+    return f"switch {'it' if len(gone) == 1 else 'them'} on, or run `meshd restart` there"
+
+
+def gone_json(gone: Sequence[GoneHolder]) -> dict[str, Any]:
+    """The field ``gone`` of a model's documents, which is absent if no device is to be named."""
+    told = {"names": [each.name for each in gone], "text": gone_words(gone), "remedy": remedy(gone)}
+    return {"gone": told} if gone else {}
+
+
+def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:
+    """Return ``error`` with its cause and remedy, unless it has a cause. A key that may only ask learns no address."""
+    if error.pending or not error.message.endswith(NO_REPLICA):
+        return error
+    gone = gone_holders(directory, digest, error.missing)
+    cause = f"{gone_words(gone, addresses=False)}: {remedy(gone)}" if gone else "`meshd doctor` looks for the cause"
+    return StageUnavailable(error.missing, why=f"{NO_REPLICA}. {cause}", retry_after_s=error.retry_after_s)
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds // 60:.0f} min"
