@@ -19,13 +19,12 @@ assert sys.platform == "win32"  # noqa: S101  # mypy skips the rest elsewhere
 _DEVICE_NOTIFY_CALLBACK: Final = 2
 _PBT_APMSUSPEND, _PBT_APMRESUMEAUTOMATIC = 0x4, 0x12
 _ES_CONTINUOUS, _ES_SYSTEM_REQUIRED = 0x80000000, 0x1
-_CALLBACK: Final = ctypes.WINFUNCTYPE(c_ulong, c_void_p, c_ulong, c_void_p)
 
 
 class _Subscription(ctypes.Structure):
     """DEVICE_NOTIFY_SUBSCRIBE_PARAMETERS."""
 
-    _fields_ = (("callback", _CALLBACK), ("context", c_void_p))
+    _fields_ = (("callback", c_void_p), ("context", c_void_p))
 
 
 class WindowsPower:
@@ -40,7 +39,8 @@ class WindowsPower:
                     trio.from_thread.run(on_sleep, kind == _PBT_APMSUSPEND, trio_token=token)
             return 0
 
-        subscription, handle = _Subscription(_CALLBACK(notified), None), c_void_p()
+        callback = ctypes.WINFUNCTYPE(c_ulong, c_void_p, c_ulong, c_void_p)(notified)
+        subscription, handle = _Subscription(ctypes.cast(callback, c_void_p), None), c_void_p()
         register = library.PowerRegisterSuspendResumeNotification
         if code := register(_DEVICE_NOTIFY_CALLBACK, byref(subscription), byref(handle)):
             raise LocalError(f"Windows does not announce its sleep ({ctypes.FormatError(code)})")
