@@ -24,7 +24,7 @@ def test_a_process_that_cannot_be_started_is_no_end_of_the_node(
 
 def test_what_is_fetched_for_a_dtype_is_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python, told = tmp_path / "python", tmp_path / "told"
-    python.write_text(f'#!/bin/sh\necho "$4 ${{10}} ${{11}}" > {told}\n')
+    python.write_text(f'#!/bin/sh\necho "$5 ${{11}} ${{12}}" > {told}\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
     trio.run(model.fetch, "m@int8", Config(state_dir=tmp_path), lambda _line: None, LayerRange(2, 4))

@@ -35,7 +35,7 @@ needs_promtool = pytest.mark.skipif(
 def existing() -> set[str]:
     """Every series a node can have."""
     found = set()
-    for family in text_string_to_metric_families(scraped(collected()).decode()):
+    for family in text_string_to_metric_families(scraped(*collected()).decode()):
         kinds = {"counter": ("_total",), "histogram": ("_bucket", "_sum", "_count")}.get(family.type, ("",))
         found |= {f"{family.name}{kind}" for kind in kinds}
     return found

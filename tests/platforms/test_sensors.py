@@ -40,14 +40,14 @@ def test_a_broken_sensor_does_not_end_the_node(psutil):
     [
         (
             "Windows",
-            ["Wi-Fi", "vEthernet (External)"],
-            ["Ethernet 2", "vEthernet (WSL (Hyper-V firewall))", "Tailscale"],
+            ["Wi-Fi", "vEthernet (External)", "Tailscale"],
+            ["Ethernet 2", "vEthernet (WSL (Hyper-V firewall))", "OpenVPN Wintun"],
         ),
-        ("Darwin", ["en0", "bridge0"], ["utun3", "bridge100", "awdl0"]),
+        ("Darwin", ["en0", "bridge0", "utun3"], ["bridge100", "awdl0"]),
         ("Android", ["wlan0"], ["rmnet_data1", "v4-rmnet_data1", "ccmni0"]),
     ],
 )
-def test_only_addresses_that_neighbours_reach_are_advertised(psutil, monkeypatch, tmp_path, *, name, wanted, others):
+def test_the_lan_is_advertised_first_then_a_vpn_and_no_more(psutil, monkeypatch, tmp_path, *, name, wanted, others):
     hosts = {each: f"10.0.{at}.1" for at, each in enumerate(others + wanted)}
     adapters = [
         ifaddr.Adapter("{846EE342-7039}" if name == "Windows" else each, "a driver", [ifaddr.IP(host, 24, each)])
