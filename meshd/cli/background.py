@@ -84,12 +84,17 @@ def find(state: Path) -> RunningNode | None:
 
 
 def status(state: Path) -> dict[str, Any] | None:
-    """``/status`` of the folder's node, without waiting for it. None if it has written no address or does not answer."""
+    """``/status`` of the folder's node, as by `get`."""
+    return get(state, "/status")
+
+
+def get(state: Path, path: str) -> dict[str, Any] | None:
+    """Ask the folder's node, without waiting for it. None if it has written no address or does not answer."""
     pid = holder_of(state)
     if pid is None or _address(state).split()[:1] != [pid]:
         return None
     with suppress(MeshdError), _node(state, pid).client(timeout_s=5.0) as client:
-        return dict(client.get("/status"))
+        return dict(client.get(path))
     return None
 
 

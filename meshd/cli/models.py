@@ -149,11 +149,8 @@ def remove(
 
 def _neighbours(state: Path) -> list[str]:
     """The names of the room's other nodes, if this device's node runs."""
-    with suppress(MeshdError):
-        if background.status(state) is not None and (node := background.find(state)) is not None:
-            with node.client() as room:
-                return [peer["name"] for peer in present({**room.get("/mesh/peers"), "self": None})]
-    return []
+    peers = background.get(state, "/mesh/peers")
+    return [peer["name"] for peer in present({**peers, "self": None})] if peers else []
 
 
 def _listed_at(state: Path) -> dict[str, str]:
