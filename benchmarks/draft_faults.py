@@ -22,7 +22,8 @@ from tests.rooms import streamed, until
 
 READY_S = 120
 STAGE_TOKENS = 48
-DRAFT_ASK = {"prompt": None, "tokens": list(range(3, 40)), "max_tokens": 200, "temperature": 0.7, "seed": 5}
+# So hot that the text does not repeat itself, or it would guess in the draft model's place.
+DRAFT_ASK = {"prompt": None, "tokens": list(range(3, 40)), "max_tokens": 200, "temperature": 2.0, "seed": 5}
 
 
 def run() -> None:
