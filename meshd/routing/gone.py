@@ -38,7 +38,7 @@ def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange
         offer, layers = member.advert.offer, member.advert.offer.layers
         if member.reported_state not in (NodeStatus.DEAD, NodeStatus.LEFT) or offer.digest != digest or layers is None:
             continue
-        if any(layers.start < gap.end and gap.start < layers.end for gap in missing):
+        if any(layers.overlaps(gap) for gap in missing):
             address = member.source or next(iter(member.advert.addresses), None)
             name = directory.label(member.node_id)
             found.append(GoneHolder(name, address.host if address else "", layers, member.last_heard_s))
