@@ -99,10 +99,10 @@ class NextRun:
 def start(argv: Sequence[str], config: Config) -> int:
     """``meshd start``: run until stopped and return the exit status. ``config`` is what ``argv`` gives."""
     system.prepare_daemon()
-    told, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
-    told.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
-    told.setFormatter(LineFormatter(timed=config.log_time))
-    logging.basicConfig(handlers=[told, copy], level=config.log_level.upper(), force=True)
+    console, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
+    console.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
+    console.setFormatter(LineFormatter(timed=config.log_time))
+    logging.basicConfig(handlers=[console, copy], level=config.log_level.upper(), force=True)
     own_build()  # now, before an installation can replace the files
     following = NextRun(config)
     while ended := _runs(argv, following, copy):
@@ -372,15 +372,15 @@ class Daemon:
         # One receiver handles both signals. In a gap between two receivers, the second would kill the process mid-shutdown.
         with _stop_signals() as signalled:
 
-            async def told(wait: Signalled = signalled) -> None:
+            async def wait_for_stop(wait: Signalled = signalled) -> None:
                 await wait()
                 self.stopping = True
                 notifier.send(STOPPING=1)
 
-            stopped = partial(told, self.node.stopped.wait)
+            stopped = partial(wait_for_stop, self.node.stopped.wait)
             restarts = self.network.cloned, self.invite_api.restart, self.upgrades.leave
-            await _first_of(told, stopped, *(event.wait for event in restarts))
-            await self._leave(told)
+            await _first_of(wait_for_stop, stopped, *(event.wait for event in restarts))
+            await self._leave(wait_for_stop)
 
     async def _serve_waiting_clients(self) -> None:
         """Clients have connected during the restart. They would get errors from a node that does not know its models yet."""

@@ -72,7 +72,7 @@ class Prober:
         subject = subject_of(member.advert) if member is not None else None
         if subject is not None and self._book.quarantine(subject, reason, trio.current_time()):
             self.counters["quarantined"] += 1
-            self._told("quarantine", subject, reason)
+            self._log_verdict("quarantine", subject, reason)
             self.look()
 
     async def doubt(self, node: NodeId) -> None:
@@ -135,10 +135,12 @@ class Prober:
         if verdict.passed:
             if self._book.passed(subject):
                 self.counters["probes_passed"] += 1
-                self._told("admit", subject, f"computes correctly (within {verdict.error:.1%} of what was recorded)")
+                self._log_verdict(
+                    "admit", subject, f"computes correctly (within {verdict.error:.1%} of what was recorded)"
+                )
         elif self._book.failed(subject, verdict.reason, trio.current_time()):
             self.counters["probes_failed"] += 1
-            self._told("quarantine", subject, verdict.reason)
+            self._log_verdict("quarantine", subject, verdict.reason)
 
     async def _examine(self, subject: Subject, member: Member, expected: Expected) -> Judgement:
         """Send a probe and judge it. Raises MeshdError when there is no answer to judge."""
@@ -174,7 +176,7 @@ class Prober:
         _log.error("a probe of %s failed", subject.node_id, exc_info=error)
         self._missed(subject, "the probe could not be made")
 
-    def _told(self, name: str, subject: Subject, reason: str) -> None:
+    def _log_verdict(self, name: str, subject: Subject, reason: str) -> None:
         label = self._directory().label(subject.node_id)
         self._on_event(
             name,

@@ -55,8 +55,8 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
     max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
     notes = Notes()
     prompt, form = await read_conversation(fields, owner, notes, max_tokens)
-    wish = _Wish("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
-    wanted = _wanted(fields, owner, node, tenant, wish)
+    specific = _EndpointFields("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
+    wanted = _read_common(fields, owner, node, tenant, specific)
     if pictures := await owner.pictures.of(prompt):
         wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
     return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
@@ -69,8 +69,8 @@ async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, ten
     max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
     prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
     most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
-    wish = _Wish("prompt", prompts, most, alternatives, form)
-    return replace(_wanted(fields, owner, node, tenant, wish), echo=echo, prompt_only=max_tokens == 0)
+    specific = _EndpointFields("prompt", prompts, most, alternatives, form)
+    return replace(_read_common(fields, owner, node, tenant, specific), echo=echo, prompt_only=max_tokens == 0)
 
 
 def _prompts(value: object) -> list[object]:
@@ -105,7 +105,7 @@ def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Wish:
+class _EndpointFields:
     """What the two kinds of completion spell differently. ``param`` is where the prompts came from."""
 
     param: str
@@ -115,28 +115,30 @@ class _Wish:
     form: AnswerForm
 
 
-def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish: _Wish) -> CompletionRequest:
+def _read_common(
+    fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, specific: _EndpointFields
+) -> CompletionRequest:
     fields = with_model_defaults(fields, owner.text.sampling)
-    sampling = read_sampling(fields, node, temperature=1.0, logprobs=wish.logprobs)
-    n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(wish.prompts)))
+    sampling = read_sampling(fields, node, temperature=1.0, logprobs=specific.logprobs)
+    n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(specific.prompts)))
     bias = read_bias(fields, owner.spec.vocab_size)
-    min_tokens = fields.integer("min_tokens", 0, 0, wish.max_tokens or MAX_TOKENS)
-    echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in wish.prompts]
-    held = most_answer_tokens(echoed, n, wish.logprobs, stream=fields.flag("stream"))
-    scored = fields.flag("echo") and wish.logprobs is not None
+    min_tokens = fields.integer("min_tokens", 0, 0, specific.max_tokens or MAX_TOKENS)
+    echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in specific.prompts]
+    held = most_answer_tokens(echoed, n, specific.logprobs, stream=fields.flag("stream"))
+    scored = fields.flag("echo") and specific.logprobs is not None
     generations = tuple(
         GenerationRequest(
             prompt=prompt,
-            max_tokens=with_room(wish.max_tokens, with_room(held, room_for(prompt, owner.spec, wish.param))),
+            max_tokens=with_room(specific.max_tokens, with_room(held, room_for(prompt, owner.spec, specific.param))),
             sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
-            eos_ids=wish.form.eos_ids,
+            eos_ids=specific.form.eos_ids,
             sticky=node.sticky,
             tenant=tenant,
-            constraint=wish.form.constraint(bias, min_tokens),
+            constraint=specific.form.constraint(bias, min_tokens),
             score_prompt=scored,
             answers=answers,
         )
-        for prompt in map(tuple, wish.prompts)
+        for prompt in map(tuple, specific.prompts)
         for answers in [None if scored else owner.text.template.turns.answers(prompt)]
         for choice in range(n)
     )
@@ -144,9 +146,9 @@ def _wanted(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, wish
     return CompletionRequest(
         generations,
         n,
-        wish.form,
+        specific.form,
         stream=fields.flag("stream"),
         include_usage=fields.object("stream_options").flag("include_usage"),
         include_route=fields.object("stream_options").flag("include_route"),
-        cut_to=least if least < (wish.max_tokens or 0) or least == held != wish.max_tokens else None,
+        cut_to=least if least < (specific.max_tokens or 0) or least == held != specific.max_tokens else None,
     )

@@ -356,7 +356,7 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> N
                 nursery.cancel_scope.cancel()
                 return
             writer.recorder = None  # the error is new to the client, however far the replay got
-            response = await _told(known, writer)
+            response = await _report_error(known, writer)
         if response is not None:
             await stream.send(_Whole(response.status, tuple(response.headers), body=response.body).message())
         await stream.end()
@@ -370,7 +370,7 @@ async def _receive_journal(stream: Stream) -> Journal:
     raise NotReady("the journal of the answer to continue did not arrive")
 
 
-async def _told(error: MeshdError, writer: Writer) -> Response | None:
+async def _report_error(error: MeshdError, writer: Writer) -> Response | None:
     """Return the error as a response, or send it as the last event of a started stream."""
     if not writer.started:
         return error_response(error)

@@ -172,13 +172,13 @@ class _ChoiceWriter:
                 self.message.push(piece.text)
                 tokens += self._without_end(piece.choices)
         self.message.push("", last=True)
-        choice = self._common(await self._logprobs.told(tokens) if self._logprobs else None, self._finish_reason())
+        choice = self._common(await self._logprobs.to_json(tokens) if self._logprobs else None, self._finish_reason())
         message = self.message.json()
         return {**choice, "message": message} if self._chat else {**choice, "text": text + message["content"]}
 
     async def stream(self, send: Callable[[dict[str, Any]], Awaitable[None]]) -> None:
         async def chunk(said: MessageDelta, tokens: Sequence[Choice] | None, finish: str | None = None) -> None:
-            logprobs = await self._logprobs.told(tokens) if self._logprobs and tokens is not None else None
+            logprobs = await self._logprobs.to_json(tokens) if self._logprobs and tokens is not None else None
             if said or logprobs or finish:
                 body = {"delta": self.message.delta_json(said)} if self._chat else {"text": said.content}
                 await send(self._common(logprobs, finish) | body)
@@ -221,7 +221,7 @@ class _Logprobs:
     _strings: dict[int, str] = field(default_factory=dict)
     _offset: int = 0
 
-    async def told(self, choices: Sequence[Choice]) -> dict[str, Any]:
+    async def to_json(self, choices: Sequence[Choice]) -> dict[str, Any]:
         return await (self._chat(choices) if self.chat else self._completion(choices))
 
     async def _chat(self, choices: Sequence[Choice]) -> dict[str, Any]:

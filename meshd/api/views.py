@@ -388,10 +388,10 @@ def _mesh_address(member: Member) -> str | None:
 
 def _addresses(member: Member) -> Sequence[Endpoint]:
     """Return a member's link addresses, best first: its packets' source host, with the advertised port behind a port mapping."""
-    told, source = member.advert.addresses, member.source
+    advertised, source = member.advert.addresses, member.source
     if source is None:
-        return told
-    return (next((endpoint for endpoint in told if endpoint.host == source.host), source), *told)
+        return advertised
+    return (next((endpoint for endpoint in advertised if endpoint.host == source.host), source), *advertised)
 
 
 def _rounded(value: float | None, digits: int) -> float | None:

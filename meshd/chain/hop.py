@@ -196,7 +196,7 @@ class HopSession:
         self._reads: dict[int, tuple[Need, NodeId]] = {}
         self._tickets = tickets
         self._filled = 0
-        self._told: tuple[int, NodeId] | None = None
+        self._reported_loss: tuple[int, NodeId] | None = None
 
     @property
     def have(self) -> int:
@@ -426,9 +426,9 @@ class HopSession:
     def unreachable(self, node: NodeId, why: LossReason, attempt: int | None = None) -> list[Effect]:
         """The link to ``node`` broke or could not be made (``attempt``: while a step of that attempt was being sent)."""
         mark = self.attempt if attempt is None else attempt
-        if node != self._next or mark < self.attempt or self._told == (mark, node):
+        if node != self._next or mark < self.attempt or self._reported_loss == (mark, node):
             return []
-        self._told = (mark, node)
+        self._reported_loss = (mark, node)
         route = self._latest.plan.route
         lost = route[1] if len(route) > 1 else None
         if lost is None or lost.node_id != node:

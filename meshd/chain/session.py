@@ -763,8 +763,8 @@ class Session:
         waiting = f"waiting for layers {where.layers} at node {where.node_id[:8]}"
         if now < self._expires:
             return f"no progress for {now - self._computed_at:.1f} s: {waiting}"
-        told = len(self.ids) - self._steps.prompt_len
-        return f"the request's deadline came after {told} of {self._request.max_tokens} tokens: {waiting}"
+        delivered = len(self.ids) - self._steps.prompt_len
+        return f"the request's deadline came after {delivered} of {self._request.max_tokens} tokens: {waiting}"
 
 
 _REASONS: Final = {

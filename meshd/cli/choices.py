@@ -12,7 +12,7 @@ from meshd.vocabulary import MB, ModelSpec
 
 
 @dataclass(frozen=True, slots=True)
-class Means:
+class Resources:
     """The engines of this device, and the MB of weights that it and its whole room can hold."""
 
     engines: Set[str]
@@ -42,7 +42,7 @@ def weight_mb(spec: ModelSpec) -> int:
 
 
 def choices(
-    means: Means,
+    resources: Resources,
     served: Iterable[str],
     stored: Iterable[tuple[str, int, str]],
     broken: Mapping[str, int | None] | None = None,
@@ -51,65 +51,67 @@ def choices(
 
     ``broken``: those of the room's models that cannot answer, with their MB if known.
     """
-    here = {name: choice(means, name, mb, engine, "downloaded") for name, mb, engine in stored}
+    here = {name: choice(resources, name, mb, engine, "downloaded") for name, mb, engine in stored}
     found = {
         name: ModelChoice(name, here[name].size_mb if name in here else None, True, "the room", "served now")
         for name in served
     }
     for name, mb in (broken or {}).items():
-        found[name] = _broken_choice(means, replace(found[name], size_mb=found[name].size_mb or mb))
+        found[name] = _broken_choice(resources, replace(found[name], size_mb=found[name].size_mb or mb))
     found |= {name: choice for name, choice in here.items() if name not in found}
     for row in CATALOG:
         if row.note and find_model(row.name, found) is None:
-            found[row.name] = listed_choice(means, row)
+            found[row.name] = listed_choice(resources, row)
     return list(found.values())
 
 
-def _broken_choice(means: Means, offer: ModelChoice) -> ModelChoice:
-    short_mb = (offer.size_mb or 0) - means.room_mb
+def _broken_choice(resources: Resources, offer: ModelChoice) -> ModelChoice:
+    short_mb = (offer.size_mb or 0) - resources.room_mb
     if short_mb > 0:
         return replace(offer, runs=False, fits=f"{size_text(short_mb)} short", note="cannot answer")
     return replace(offer, runs=False, fits="see `meshd doctor`", note="cannot answer")
 
 
-def listed_choice(means: Means, row: ListedModel) -> ModelChoice:
+def listed_choice(resources: Resources, row: ListedModel) -> ModelChoice:
     """A model of the catalog, in the format that its short name selects on this device."""
-    gguf = means.engines != {"torch"} or not row.checkpoint_mb
-    return choice(means, row.name, row.gguf_mb if gguf else row.checkpoint_mb, "llama" if gguf else "torch", row.note)
+    gguf = resources.engines != {"torch"} or not row.checkpoint_mb
+    return choice(
+        resources, row.name, row.gguf_mb if gguf else row.checkpoint_mb, "llama" if gguf else "torch", row.note
+    )
 
 
-def choice(means: Means, name: str, mb: int, engine: str, note: str) -> ModelChoice:
+def choice(resources: Resources, name: str, mb: int, engine: str, note: str) -> ModelChoice:
     """Whether weights of this size run here."""
-    if mb > means.room_mb:
-        return ModelChoice(name, mb, False, f"{size_text(mb - means.room_mb)} short", note)
-    if engine not in means.engines:
+    if mb > resources.room_mb:
+        return ModelChoice(name, mb, False, f"{size_text(mb - resources.room_mb)} short", note)
+    if engine not in resources.engines:
         return ModelChoice(name, mb, False, f"after {_installing(engine)}", note)
-    return ModelChoice(name, mb, True, "this device" if mb <= means.device_mb else "the room", note)
+    return ModelChoice(name, mb, True, "this device" if mb <= resources.device_mb else "the room", note)
 
 
-def require_engine(means: Means, name: str, engine: str) -> None:
+def require_engine(resources: Resources, name: str, engine: str) -> None:
     """Raise LocalError, with the cure, unless ``engine`` is installed."""
-    if engine in means.engines:
+    if engine in resources.engines:
         return
-    instead = f", or take a GGUF model: `meshd run {CATALOG[0].name}`" if "llama" in means.engines else ""
+    instead = f", or take a GGUF model: `meshd run {CATALOG[0].name}`" if "llama" in resources.engines else ""
     library = "llama.cpp" if engine == "llama" else engine
     raise LocalError(f"{name} needs {library}, which is not installed here: run `{_installing(engine)}`{instead}")
 
 
-def engine_for_download(means: Means, *, gguf: bool) -> str:
+def engine_for_download(resources: Resources, *, gguf: bool) -> str:
     """Return the engine that will compute a download. With torch alone, a GGUF is converted."""
-    return "llama" if gguf and means.engines != {"torch"} else "torch"
+    return "llama" if gguf and resources.engines != {"torch"} else "torch"
 
 
-def require_download(means: Means, name: str, gguf: bool, size_bytes: int) -> None:
+def require_download(resources: Resources, name: str, gguf: bool, size_bytes: int) -> None:
     """Refuse a download that could not be run."""
-    require_engine(means, name, engine_for_download(means, gguf=gguf))
-    if size_bytes > means.room_mb * MB:
-        where = "this device" if means.room_mb == means.device_mb else "the room"
+    require_engine(resources, name, engine_for_download(resources, gguf=gguf))
+    if size_bytes > resources.room_mb * MB:
+        where = "this device" if resources.room_mb == resources.device_mb else "the room"
         mb = -(-size_bytes // MB)
         raise DoesNotFit(
-            f"{name} weighs {size_text(mb)} and {where} holds {size_text(means.room_mb)}, so it is"
-            f" {size_text(mb - means.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
+            f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)}, so it is"
+            f" {size_text(mb - resources.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
             f" `meshd pull {name}` stores it anyway"
         )
 

@@ -125,11 +125,11 @@ def styled(text: str, *, err: bool = False, **style: Any) -> None:
 
 def state_dir(given: Path | None) -> Path:
     """The folder a command works on: the given one, MESHD_STATE_DIR, else the platform's."""
-    told = given or os.environ.get("MESHD_STATE_DIR")
+    named = given or os.environ.get("MESHD_STATE_DIR")
     try:
-        return Path(told).expanduser() if told else default_state_dir()
+        return Path(named).expanduser() if named else default_state_dir()
     except RuntimeError as error:  # ~nobody/x
-        raise UsageError(f"--state-dir: '{told}': {error}") from None
+        raise UsageError(f"--state-dir: '{named}': {error}") from None
 
 
 def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
@@ -183,10 +183,10 @@ def api_key(state: Path) -> str | None:
         raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")
     if given:
         return given
-    told = os.environ.get("MESHD_MESH_KEY")
-    path = Path(told or state / "mesh.key")
+    named = os.environ.get("MESHD_MESH_KEY")
+    path = Path(named or state / "mesh.key")
     try:
-        found = is_there(path, "MESHD_MESH_KEY" if told else "--state-dir (MESHD_STATE_DIR)")
+        found = is_there(path, "MESHD_MESH_KEY" if named else "--state-dir (MESHD_STATE_DIR)")
         return mesh_key.load(path).api_key() if found else local_key.load(state)
     except StateError as error:  # drop the error's flag, which this command lacks
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None

@@ -60,14 +60,14 @@ def doctor(
     )
     found = diagnose(documents)
     if as_json:
-        told = {
+        report = {
             "node": document["status"]["name"],
             "status": document["hive"]["status"],
             "findings": [finding.json() for finding in found],
             "what_if": hangs_on(documents),
             "one_more_device": asdict(speedup) if (speedup := speed.in_room(documents)) else None,
         }
-        typer.echo(json.dumps(told, ensure_ascii=False, indent=2))
+        typer.echo(json.dumps(report, ensure_ascii=False, indent=2))
     else:
         console.print(shown(documents, found))
     if found:

@@ -180,10 +180,10 @@ def join(
         node = background.start(folder)
     else:
         with node.client() as room:
-            if not _company(room, mesh_id):
+            if not _peer_names(room, mesh_id):
                 restart(room)
     with node.client() as room:
-        names = wait_for(lambda: _company(room, mesh_id), MEET_S)
+        names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
     if not names:
         raise LocalError(
             f"this device has the room's key but meets no other node, and keeps trying; let the mesh port of"
@@ -254,7 +254,7 @@ def _doing(model: Document) -> str:
     return f"holds no layers of {model['model']} ({model.get('reason') or model['state']})"
 
 
-def _company(room: Client, mesh_id: str) -> list[str]:
+def _peer_names(room: Client, mesh_id: str) -> list[str]:
     """Return the node's live peers, once it uses this key."""
     if mesh_id not in room.get("/status")["mesh_ids"]:
         return []

@@ -191,9 +191,11 @@ class LocalRoom:
                     if new := _loading(client) - shown:
                         give_up, shown = time.monotonic() + timeout_s, shown | new
                     if time.monotonic() >= give_up or not self.nodes[name].alive:
-                        told = [node for node in self.nodes.values() if node.name == name or not node.alive]
+                        suspects = [node for node in self.nodes.values() if node.name == name or not node.alive]
                         tail = "\n".join(
-                            line for node in told for line in node.log.read_text("utf-8", "replace").splitlines()[-15:]
+                            line
+                            for node in suspects
+                            for line in node.log.read_text("utf-8", "replace").splitlines()[-15:]
                         )
                         raise LocalError(f"{name}: {lacking}\n{tail}")
                     time.sleep(0.1)

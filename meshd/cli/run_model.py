@@ -23,8 +23,8 @@ from meshd import user_text
 from meshd.cli import ask, background, embedders, models, sibling
 from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
-    Means,
     ModelChoice,
+    Resources,
     choices,
     engine_for_download,
     require_download,
@@ -175,7 +175,7 @@ def _has_input() -> bool:
 
 def _offer(launch: Launch, *, as_json: bool) -> str | None:
     """Print the offers. At a terminal, return the one that the user takes."""
-    means, found = launch.means(), launch.choices()
+    resources, found = launch.resources(), launch.choices()
     rows = [
         {
             "": str(i),
@@ -189,8 +189,10 @@ def _offer(launch: Launch, *, as_json: bool) -> str | None:
     show(lambda: [asdict(each) for each in found], lambda _: plain_table(rows), as_json=as_json, watch=False)
     if as_json:
         return None
-    typer.echo(f"\nMemory for weights: {size_text(means.device_mb)} here, {size_text(means.room_mb)} in the room.")
-    if means.engines == {"torch"}:
+    typer.echo(
+        f"\nMemory for weights: {size_text(resources.device_mb)} here, {size_text(resources.room_mb)} in the room."
+    )
+    if resources.engines == {"torch"}:
         typer.echo("After `meshd install gguf` most of these take a third of the memory.")
     if not (_at_terminal() and sys.stdout.isatty()):
         typer.echo("`meshd run MODEL` starts one. `meshd search WORDS` finds more, also on huggingface.co.")
@@ -230,7 +232,7 @@ class Launch:
         """The node's address."""
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
-    def means(self) -> Means:
+    def resources(self) -> Resources:
         from meshd.hosting.placement import on_processor
 
         share = 1 - self._settings.kv_reserve
@@ -238,14 +240,16 @@ class Launch:
         if not own and not self._foreign:
             own = on_processor(self._settings).capacity_mb
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
-        return Means(engines, int(own * share), int((own + sum(others)) * share))
+        return Resources(engines, int(own * share), int((own + sum(others)) * share))
 
     def choices(self) -> list[ModelChoice]:
         specs = [] if self._foreign else [model.spec for model in self._store.models()]
         stored = [(spec.name, weight_mb(spec), DTYPES[spec.dtype].engine) for spec in specs]
         mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
         served = list(room_models(self._peers()))
-        return [each for each in choices(self.means(), served, stored, self._broken(served)) if each.name not in mute]
+        return [
+            each for each in choices(self.resources(), served, stored, self._broken(served)) if each.name not in mute
+        ]
 
     def _broken(self, served: Sequence[str]) -> dict[str, int | None]:
         """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
@@ -342,7 +346,7 @@ class Launch:
         named = is_model_name(ascii_name(without_host(base))) and not is_on_disk(base)
         if named and (name := find_model(base + suffix, served)):
             return name, ""
-        means = self.means()
+        resources = self.resources()
         if self._foreign:
             if not named:
                 raise UsageError(
@@ -358,11 +362,11 @@ class Launch:
         pulled = model is None
         if model is None:
             wanted = base + suffix if listed(base) else base
-            self._check_source(wanted, means, [*served, *self._store.names()])
+            self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
             model = models.fetch(wanted, self._store, accept=accept, reuse=True)
         engine = DTYPES[model.spec.dtype].engine
-        require_engine(self._with_engine(self.means(), engine), model.name, engine)
+        require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
             raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
         twins = (name for name, its in served.items() if its["digest"] == model.spec.digest)
@@ -370,44 +374,44 @@ class Launch:
             return model.name + suffix, ""
         return next(twins, model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
 
-    def _check_source(self, given: str, means: Means, known: Sequence[str]) -> None:
+    def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
         """Refuse, without a network, a model that has no source or cannot run here."""
         from meshd.models.other_stores import find_elsewhere
         from meshd.models.sources import is_on_disk, recognise
 
         base = stored_name(given)
-        found = None if is_on_disk(given) else find_elsewhere(given, quantised=means.engines != {"torch"})
+        found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})
         local = found.gguf if found else recognise(given, known=known).local
-        means = means if means.engines else self._with_engine(means, "auto")  # it decides the format
+        resources = resources if resources.engines else self._with_engine(resources, "auto")  # it decides the format
         if found is not None and found.gguf:
             self._accept(base, True, found.size_bytes)
         elif (row := listed(base)) is not None:
             if alike := next((name for name in known if row_of(name) == row), None):
                 _note(f"{given} is not here yet, but {alike} is: `meshd run {alike}` needs no download")
-            gguf = not row.checkpoint_mb or (base == given and means.engines != {"torch"})
+            gguf = not row.checkpoint_mb or (base == given and resources.engines != {"torch"})
             self._accept(base, gguf, row.size_mb(gguf=gguf) * MB)
         if self._settings.offline and not local:
             raise LocalError(f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`")
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Refuse a download that could not be run, after adding the engine for one that fits."""
-        means = self.means()
-        if size_bytes <= means.room_mb * MB:
-            means = self._with_engine(means, engine_for_download(means, gguf=gguf))
-        require_download(means, name, gguf, size_bytes)
+        resources = self.resources()
+        if size_bytes <= resources.room_mb * MB:
+            resources = self._with_engine(resources, engine_for_download(resources, gguf=gguf))
+        require_download(resources, name, gguf, size_bytes)
 
     def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
         """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
-        if (short_mb := -(-size_bytes // MB) - self.means().room_mb) > 0:
+        if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0:
             _note(f"the room is at least {size_text(short_mb)} short for this file; it will wait for another device")
         self._accept(name, gguf, 0)
 
-    def _with_engine(self, means: Means, engine: str) -> Means:
+    def _with_engine(self, resources: Resources, engine: str) -> Resources:
         """Install a missing engine, unless this device may not do so by itself."""
         from meshd.hosting.engine_supply import forbidden
 
-        if engine in means.engines or forbidden(self._settings):
-            return means
+        if engine in resources.engines or forbidden(self._settings):
+            return resources
         _note("the engine for this model is missing; installing it")
         add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
-        return self.means()
+        return self.resources()

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from meshd.cli import background, models
-from meshd.cli.choices import Means, choice, size_text
+from meshd.cli.choices import Resources, choice, size_text
 from meshd.cli.common import Json, NodeUrl, StateDir, plain_table, show, state_dir, text_of
 from meshd.cli.loaded import foreign_urls
 from meshd.cli.run_model import Launch
@@ -45,9 +45,9 @@ def search(
     if len(" ".join(asked)) > MAX_CHARS:
         raise UsageError(f"WORDS are longer than {MAX_CHARS} characters: give a part of a model's name")
     with ExitStack() as stack:
-        means = Launch(stack, folder, foreign, []).means()
+        resources = Launch(stack, folder, foreign, []).resources()
     here = [] if foreign else list(on_device(asked, background.store(folder)))
-    hits = followed_by(here, list(in_catalog(asked, gguf=means.engines != {"torch"})))
+    hits = followed_by(here, list(in_catalog(asked, gguf=resources.engines != {"torch"})))
     if asked:
         try:
             if background.settings(folder, []).offline:
@@ -59,10 +59,12 @@ def search(
                     f"nothing in the catalog matches, and the hub was not searched: {error.message}"
                 ) from None
             models.warn(f"the hub was not searched: {error.message}")
-    found = [_result(means, hit) for hit in hits]
+    found = [_result(resources, hit) for hit in hits]
     show(lambda: [asdict(each) for each in found], lambda _: _table(found), as_json=as_json, watch=False)
     if found and not as_json:
-        typer.echo(f"\nMemory for weights: {size_text(means.device_mb)} here, {size_text(means.room_mb)} in the room.")
+        typer.echo(
+            f"\nMemory for weights: {size_text(resources.device_mb)} here, {size_text(resources.room_mb)} in the room."
+        )
         typer.echo("`meshd show MODEL` says more, and `meshd run MODEL` starts it.")
 
 
@@ -80,8 +82,8 @@ def _table(found: Sequence[Result]) -> object:
     return plain_table(rows) if rows else "no model matches: try fewer words"
 
 
-def _result(means: Means, hit: SearchHit) -> Result:
+def _result(resources: Resources, hit: SearchHit) -> Result:
     if hit.size_mb is None:
         return Result(hit.name, hit.source, None, None, None, hit.capabilities)
-    fit = choice(means, hit.name, hit.size_mb, hit.engine, "")
+    fit = choice(resources, hit.name, hit.size_mb, hit.engine, "")
     return Result(hit.name, hit.source, fit.size_mb, fit.runs, fit.fits, hit.capabilities)

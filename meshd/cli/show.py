@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshd.cli import background, common
-from meshd.cli.choices import Means, choice, size_text, weight_mb
+from meshd.cli.choices import Resources, choice, size_text, weight_mb
 from meshd.cli.common import Json, NodeUrl, StateDir, state_dir, text_of
 from meshd.cli.loaded import foreign_urls, reach
 from meshd.cli.run_model import Launch
@@ -60,18 +60,20 @@ def show(
     folder, foreign = state_dir(state), foreign_urls(url, state)
     store = background.store(folder)
     with ExitStack() as stack:
-        means = Launch(stack, folder, foreign, []).means()
+        resources = Launch(stack, folder, foreign, []).resources()
         stored = None if foreign else store.find(store.name_of(typed))
         room = reach(foreign, folder)
         facts = _in_room(stack.enter_context(room), stored.name if stored else typed) if room else None
         if stored:
             facts = replace(_stored(stored), room_context_length=facts.context_length if facts else None)
-    if facts is None and not foreign and (found := find_elsewhere(typed, quantised=means.engines != {"torch"})):
+    if facts is None and not foreign and (found := find_elsewhere(typed, quantised=resources.engines != {"torch"})):
         facts = _elsewhere(found)
     facts = (
-        facts or _listed(typed, means) or _on_hub(typed, store.names(), offline=background.settings(folder, []).offline)
+        facts
+        or _listed(typed, resources)
+        or _on_hub(typed, store.names(), offline=background.settings(folder, []).offline)
     )
-    facts = _completed(facts, typed, means)
+    facts = _completed(facts, typed, resources)
     common.show(lambda: asdict(facts), lambda _: _text(facts), as_json=as_json, watch=False)
 
 
@@ -124,12 +126,12 @@ def _elsewhere(found: FoundModel) -> ModelFacts:
     )
 
 
-def _listed(typed: str, means: Means) -> ModelFacts | None:
+def _listed(typed: str, resources: Resources) -> ModelFacts | None:
     row, other = with_quantisation(typed)
     if row is None:
         return None
     context, can = row.context or None, row.capabilities
-    if row.checkpoint_mb and means.engines == {"torch"} and not other:
+    if row.checkpoint_mb and resources.engines == {"torch"} and not other:
         facts = ModelFacts(typed, row.repository, "catalog", row.checkpoint_mb, "BF16", context, can, engine="torch")
     else:
         size_mb = row.gguf_mb if other in ("", row.quantisation) else None
@@ -155,7 +157,7 @@ def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
     return replace(facts, engine="llama" if tag else "torch")
 
 
-def _completed(facts: ModelFacts, typed: str, means: Means) -> ModelFacts:
+def _completed(facts: ModelFacts, typed: str, resources: Resources) -> ModelFacts:
     """Add what the catalog and the room's memory say. A fine-tuned model may have another licence than its base."""
     name, row, sibling = facts.full_name, row_of(facts.full_name), sibling_of(facts.full_name)
     same = row is not None and (
@@ -166,7 +168,7 @@ def _completed(facts: ModelFacts, typed: str, means: Means) -> ModelFacts:
         name=label(name, typed),
         license=facts.license or (row.licence if row and same else None) or None,
         draft=sibling.name if sibling else None,
-        fits=facts.fits or (choice(means, name, facts.size_mb, facts.engine, "").fits if facts.size_mb else None),
+        fits=facts.fits or (choice(resources, name, facts.size_mb, facts.engine, "").fits if facts.size_mb else None),
     )
 
 

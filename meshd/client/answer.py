@@ -242,9 +242,9 @@ class Answer:
             return
         late = (ms := self._left_ms(now)) is not None and ms <= 0
         if late or (not left and now >= self._give_up):
-            self._at, (told, at) = max(self._tried.items(), key=lambda tried: (_worth(tried[1][0]), tried[1][1]))
-            if late or now - at <= FRESH_S or not _worth(told):
-                self._failed = told
+            self._at, (failure, at) = max(self._tried.items(), key=lambda tried: (_worth(tried[1][0]), tried[1][1]))
+            if late or now - at <= FRESH_S or not _worth(failure):
+                self._failed = failure
             return  # otherwise the error is stale, so retry that entry
         if not left:
             self._pause_s = min(FULL_S, 2 * self._pause_s) if self._all_full() else PAUSE_S
@@ -258,12 +258,13 @@ class Answer:
 
     def _refusal(self) -> MeshdError | None:
         """Return the refusal of a parameter if all reachable entries gave one. An entry that began the answer may come back."""
-        reached = [told for told, _ in self._tried.values() if _worth(told)]
+        reached = [failure for failure, _ in self._tried.values() if _worth(failure)]
         return reached[0] if reached and all(map(_may_be_older, reached)) and not self._progress.begun else None
 
     def _all_full(self) -> bool:
         """Return whether all reachable entries are full. Many clients retrying 20 times a second would slow them down."""
-        return {told.http_status for told, _ in self._tried.values() if isinstance(told, RequestFailed)} == {_FULL}
+        statuses = {error.http_status for error, _ in self._tried.values() if isinstance(error, RequestFailed)}
+        return statuses == {_FULL}
 
     # --- events -------------------------------------------------------------------------------------------------------
 

@@ -148,12 +148,12 @@ def document(url: str, status: int, body: bytes) -> Any:
         found = json.loads(body)
     except (ValueError, RecursionError):  # RecursionError: nested too deeply
         raise NotMeshd(url, status, "not JSON") from None
-    told = isinstance(found, dict) and "error" in found
-    if told and not misfit(found, ErrorBody):
+    has_error = isinstance(found, dict) and "error" in found
+    if has_error and not misfit(found, ErrorBody):
         raise failure(status, found)
     path = urlsplit(url).path
     shape: Any = next((shape for end, shape in DOCUMENTS.items() if path.endswith(end)), object)
-    if wrong := misfit(found, ErrorBody if told or status >= 400 else shape):
+    if wrong := misfit(found, ErrorBody if has_error or status >= 400 else shape):
         raise NotMeshd(url, status, f"but not as meshd answers ({wrong})")
     return found
 

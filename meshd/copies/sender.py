@@ -64,7 +64,7 @@ class _Feed:
 
     stream: Stream | None = None
     have: int = 0
-    told: int = 0
+    transcript_sent: int = 0
     snapshot_at: int = 0
     row_bytes: int = 0
 
@@ -235,8 +235,8 @@ class CopySender:
     async def _complete(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
         while feed.have < end:
             await self._advance(engine, one, standby, feed, end)
-        if feed.stream is not None and feed.told < end and self._follows_turns(standby):
-            last = Fragment(b"", one.hop.transcript.since(feed.told))
+        if feed.stream is not None and feed.transcript_sent < end and self._follows_turns(standby):
+            last = Fragment(b"", one.hop.transcript.since(feed.transcript_sent))
             await self._send(self._paths[standby.node_id], feed.stream, last)
             await _ack(feed.stream)
 
@@ -292,7 +292,7 @@ class CopySender:
         hop = one.hop
         if feed.stream is None:
             link = await self._links.get(standby.node_id)
-            feed.told = hop.transcript.end
+            feed.transcript_sent = hop.transcript.end
             feed.stream = await link.open(
                 CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
             )
@@ -321,8 +321,8 @@ class CopySender:
         if stream is None:
             raise PeerError("the standby has no stream")
         rest = await self._send_paced(path, stream, memoryview(piece))
-        last = Fragment(rest, self._transcript(one.hop, standby).since(feed.told), snapshot_at)
-        feed.told = one.hop.transcript.end
+        last = Fragment(rest, self._transcript(one.hop, standby).since(feed.transcript_sent), snapshot_at)
+        feed.transcript_sent = one.hop.transcript.end
         await self._send(path, stream, last)
         if await _ack(stream) != end:
             raise BadFrame("the standby acknowledged another position")

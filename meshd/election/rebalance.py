@@ -108,8 +108,8 @@ class _View:
         self.passes = throughput(self.others, sizes.num_layers)
         self.now = self.worth(self.old)
         self.answers = answers or self.now.uncovered == 0
-        told = boundaries(d.layers for d in self.others if d.layers)
-        self.edges = {0, sizes.num_layers, *(edge for edge in told if edge < sizes.num_layers)}  # as advertised
+        advertised = boundaries(d.layers for d in self.others if d.layers)
+        self.edges = {0, sizes.num_layers, *(edge for edge in advertised if edge < sizes.num_layers)}  # as advertised
         held = [d for d in (mine, *self.others) if d.layers and d.layers.end <= sizes.num_layers]
         self.context = context_of(
             ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers

@@ -201,7 +201,7 @@ class Equipping:
 
     def _model(self, worker: Worker) -> str | None:
         """Return the model to configure; None leaves it as it is."""
-        is_new = settings.told_before(worker.facts["config"]) is None
+        is_new = settings.previous_settings(worker.facts["config"]) is None
         return self.wish.model or (self.fleet.ledger.model if is_new else "") or None
 
     def _judge(self, worker: Worker) -> None:

@@ -26,15 +26,15 @@ def settings(
     Seeds are chosen once, so a later run that sees other live devices leaves a working file alone. The model stays unless a new
     one is given.
     """
-    told = told_before(before)
+    previous = previous_settings(before)
     found: dict[str, Any] = {}
-    if named := model or (told or {}).get("model"):
+    if named := model or (previous or {}).get("model"):
         found["model"] = named
     if device.layers is not None:
         found["layers"] = device.layers
     if device.capacity_mb is not None:
         found["capacity_mb"] = device.capacity_mb
-    joins = list(seeds[:MAX_SEEDS]) if told is None else told.get("join", [])
+    joins = list(seeds[:MAX_SEEDS]) if previous is None else previous.get("join", [])
     if joins:
         found["join"] = joins
     return found | settings_of(flags, "flags") | settings_of(device.flags, f"{device}: flags")
@@ -58,7 +58,7 @@ def _port(endpoint: object, default: int) -> int:
     return int(found[1]) if found and 0 < int(found[1]) < 65536 else default
 
 
-def told_before(before: str) -> dict[str, Any] | None:
+def previous_settings(before: str) -> dict[str, Any] | None:
     """Parse an earlier run's settings. Return None for a foreign or damaged file, which gets replaced."""
     if not before.startswith(HEAD):
         return None

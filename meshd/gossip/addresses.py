@@ -149,10 +149,12 @@ def _ranked(bound: Endpoint, present: Iterable[Interface], *, link_local: bool) 
         for address in interface.ips
         if address.version == wildcard and not (address.is_loopback or address.is_unspecified or address.is_multicast)
     ]
-    told = [each for each in found if not each[-1].is_link_local]
-    if not told and link_local and wildcard == 4:  # those of IPv6 mean nothing without the name of the peer's interface
-        told = found
-    ranked = sorted(told, key=lambda each: (*each[:-1], str(each[-1])))
+    usable = [each for each in found if not each[-1].is_link_local]
+    if (
+        not usable and link_local and wildcard == 4
+    ):  # those of IPv6 mean nothing without the name of the peer's interface
+        usable = found
+    ranked = sorted(usable, key=lambda each: (*each[:-1], str(each[-1])))
     return tuple(dict.fromkeys(Endpoint(str(address), bound.port) for *_, address in ranked))
 
 

@@ -145,15 +145,15 @@ class _Session:
 
         where = _interfaces(self._bound, zeroconf)
         self._zeroconf = zeroconf.Zeroconf(interfaces=where, ip_version=_version(self._bound, zeroconf))
-        told = [e for e in self._addresses if is_literal(e.host)][:_MAX_ADDRESSES]
-        if told:
+        literals = [e for e in self._addresses if is_literal(e.host)][:_MAX_ADDRESSES]
+        if literals:
             info = zeroconf.ServiceInfo(
                 SERVICE,
                 f"{self._node_id}.{SERVICE}",
-                port=told[0].port,
+                port=literals[0].port,
                 properties={"id": self._node_id},
                 server=f"meshd-{self._node_id}.local.",
-                parsed_addresses=[e.host for e in told],
+                parsed_addresses=[e.host for e in literals],
             )
             self._zeroconf.register_service(info, allow_name_change=True)
         self._browser = zeroconf.ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._browsed])
@@ -208,8 +208,8 @@ async def survey(bound: Endpoint) -> list[str]:
     lines: list[str] = []
     async with trio.open_nursery() as nursery:
         for interface in (each for each in present if each.is_lan):  # a tunnel carries no multicast
-            told = {endpoint.host for endpoint in advertised(bound, None, [replace(interface, up=True)])}
-            for host in [host for host in interface.addresses if host in told][:1]:
+            reachable = {endpoint.host for endpoint in advertised(bound, None, [replace(interface, up=True)])}
+            for host in [host for host in interface.addresses if host in reachable][:1]:
                 if interface.up:
                     nursery.start_soon(_ask_on, interface.name, host, question.packets()[0], lines)
                 else:

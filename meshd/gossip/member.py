@@ -177,7 +177,7 @@ class Record:
     health: Health = field(default_factory=Health)
     health_at: float | None = None
     health_body: bytes = b""
-    told_at: float = -1e9  # when we last sent it its accusation
+    accusation_sent_at: float = -1e9  # when we last sent it its accusation
     asked_at: float = -1e9  # when we last pulled its statement
     doubled_at: float = -1e9  # when we last answered a clone of it
     conflict_due: float = -1e9  # when to log that two devices run with its key, if both still do

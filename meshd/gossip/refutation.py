@@ -27,7 +27,7 @@ class LocalAdvert:
     def __init__(self, room: GossipState, advert: Advert, sign: Sign, now: float) -> None:
         self._room = room
         self._sign = sign
-        self._told_at = now
+        self._advertised_at = now
         self._pending: Advert | None = None
         self.advert = advert
         self.left = False
@@ -41,7 +41,9 @@ class LocalAdvert:
             return False
         if _but_for_progress(advert) == _but_for_progress(self.advert):
             self._pending = advert
-            self._room.timers.set_earlier(("advert", None), max(now, self._told_at + self._room.settings.progress_s))
+            self._room.timers.set_earlier(
+                ("advert", None), max(now, self._advertised_at + self._room.settings.progress_s)
+            )
             return False
         self._take(advert, now)
         return True
@@ -92,7 +94,7 @@ class LocalAdvert:
         room.statement = messages.make(
             advert.node_id, advert.epoch, advert.incarnation, short_hash(blob), left=self.left, sign=self._sign
         )
-        self._told_at = now
+        self._advertised_at = now
         room.rumours.add(advert.node_id, "word", room.own_word(advert=news))
 
 
@@ -121,10 +123,10 @@ class Refutation:
         if (
             not settings.tell_accused
             or b.rank not in (Rank.SUSPECT, Rank.DEAD)
-            or now < record.told_at + _AGAIN_PERIODS * settings.period_s
+            or now < record.accusation_sent_at + _AGAIN_PERIODS * settings.period_s
         ):
             return
-        record.told_at = now
+        record.accusation_sent_at = now
         dead = b.rank is Rank.DEAD
         accusation = Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id, dead=dead)
         for endpoint in record.endpoints()[:2]:

@@ -319,9 +319,9 @@ class GossipService:
             if gap_s >= self._core.settings.pause_s:
                 self._perform(self._core.resumed(gap_s, trio.current_time()))
 
-    def _moved(self, told: tuple[Endpoint, ...]) -> None:
-        if told != self.addresses:
-            self.addresses = told
+    def _moved(self, addresses: tuple[Endpoint, ...]) -> None:
+        if addresses != self.addresses:
+            self.addresses = addresses
             self.moved.emit()
 
     async def _resolve(self, name: Endpoint) -> None:

@@ -168,7 +168,7 @@ class Rumours:
         """Up to ``most`` rumours that fit, each counted as sent once and retired after ``limit`` sends."""
         chosen: list[tuple[Key, bytes, int]] = []
         misfits = 0
-        for key, packed, tier in self._least_told():
+        for key, packed, tier in self._least_transmitted():
             if len(packed) <= room_bytes:
                 chosen.append((key, packed, tier))
                 room_bytes -= len(packed)
@@ -182,7 +182,7 @@ class Rumours:
                 self._place(key, packed, tier + 1)
         return [packed for _, packed, _ in chosen]
 
-    def _least_told(self) -> Iterator[tuple[Key, bytes, int]]:
+    def _least_transmitted(self) -> Iterator[tuple[Key, bytes, int]]:
         for tier, rumours in enumerate(self._tiers):
             for key in reversed(rumours):
                 yield key, rumours[key], tier

@@ -67,7 +67,7 @@ class ModelHosts:
         self._all: list[ModelHost] = []
         self._origins: dict[ModelHost, Origin] = {}
         self._kept = kept_models.read(config)
-        self._told = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
+        self._asked_to_load = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
         self._unsaved = trio.Event()
         self.changed.subscribe(lambda: self._unsaved.set())  # noqa: PLW0108 - the event is replaced
         for name in (*config.models, *self._kept) or (None,):
@@ -126,10 +126,10 @@ class ModelHosts:
             known = None
         if known is not None and known.closing:
             raise Conflict(f"{known.name} is being unloaded; ask again in a few seconds", param="model")
-        told = origin is not Origin.LIST
+        asked = origin is not Origin.LIST
         if known is not None and not known.serving.refusal:
             known.usage.ended(None, trio.current_time())
-            self._told |= told
+            self._asked_to_load |= asked
             self._origins[known] = origin
             self.changed.emit()
             return known.name
@@ -141,9 +141,9 @@ class ModelHosts:
             self._nursery.start_soon(old.close)
         pinned = not self._all and self._config.models[:1] in ((), (name,))
         config = replace(self._config, model=name, layers=self._config.layers if pinned else None)
-        host = self._add(config if told else replace(config, dtype="auto"), origin)  # a listed name has its dtype
+        host = self._add(config if asked else replace(config, dtype="auto"), origin)  # a listed name has its dtype
         self._start(host)
-        self._told |= told
+        self._asked_to_load |= asked
         self.changed.emit()
         return host.name
 
@@ -191,7 +191,7 @@ class ModelHosts:
             if not (host.serving.refusal or host.closing or self.origin(host) is Origin.LIST)
         }
         names = {name: here for name, here in served.items() if name and name not in self._config.models}
-        if self._told and names != self._kept:
+        if self._asked_to_load and names != self._kept:
             self._kept = names
             try:
                 await trio.to_thread.run_sync(kept_models.write, self._config.state, names)

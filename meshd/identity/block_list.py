@@ -24,7 +24,7 @@ class BlockList:
         self._path = path
         self._stamp: tuple[int, int] | None = None
         self._barred: frozenset[NodeId] = frozenset()
-        self._told = ""
+        self._last_error = ""
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self.current()
@@ -34,8 +34,8 @@ class BlockList:
         try:
             return self.read()
         except StateError as error:
-            if error.message != self._told:
-                self._told = error.message
+            if error.message != self._last_error:
+                self._last_error = error.message
                 _log.warning("%s; the last good list stays in force", error.message)
             return self._barred
 

@@ -472,12 +472,12 @@ class PeerLink:
             with trio.move_on_after(interval_s):
                 await self._hurry.park()
             now = trio.current_time()
-            self._bear(min(interval_s, now - asked_at), watched=watched)
+            self._count_silence(min(interval_s, now - asked_at), watched=watched)
             paused = now - asked_at >= 2 * interval_s  # this process stalled: input may be unread
             if self._watchers and not paused and self.stuck(now):
                 self.when_stuck()
 
-    def _bear(self, silence_s: float, *, watched: bool) -> None:
+    def _count_silence(self, silence_s: float, *, watched: bool) -> None:
         """Add ``silence_s`` to the silence counters; close the link on timeout."""
         timing = self._timing
         self._silence_s += silence_s

@@ -117,7 +117,7 @@ class RoomCollector(Collector):
         if not engines:
             return
         yield _gauge("meshd_layers_held", "Layers that this node serves.", sum(len(e.info.layers) for e in engines))
-        told = {
+        definitions = {
             "queue_depth": ("meshd_engine_queue_depth", "Steps that wait for the engine."),
             "tokens_per_s": ("meshd_engine_tokens_per_second", "Rows computed lately."),
             "sessions": ("meshd_kv_sessions", "Sessions with state in the engine."),
@@ -125,20 +125,20 @@ class RoomCollector(Collector):
             "kv_total_bytes": ("meshd_kv_capacity_bytes", "What KV and boundary logs may take."),
         }
         healths = [engine.health() for engine in engines]
-        for key, (name, text) in told.items():
+        for key, (name, text) in definitions.items():
             yield _gauge(name, text, sum(getattr(health, key) for health in healths))
 
     def _models(self) -> Iterable[Metric]:
         models = self._this.models()
         held = {spec.digest: len(e.info.layers) for model in models if (spec := model.spec()) and (e := model.engine())}
-        told: dict[str, tuple[str, Callable[[views.Hive], float]]] = {
+        definitions: dict[str, tuple[str, Callable[[views.Hive], float]]] = {
             "meshd_model_layers_held": ("Layers of a model that this node serves.", lambda h: held.get(h.digest, 0)),
             "meshd_model_layers_missing": ("Layers without a replica, unless the model is idle.", _lost_layers),
             "meshd_model_replicas_min": ("Replicas of a model's thinnest layer.", lambda hive: hive.min_replicas),
             "meshd_model_idle": ("1 while a model is unloaded and a request would load it.", lambda hive: hive.idle),
         }
         hives = views.known_models(models)
-        for name, (text, value) in told.items():
+        for name, (text, value) in definitions.items():
             family = GaugeMetricFamily(name, text, labels=["model", "digest"])
             for hive in hives:
                 family.add_metric([hive.model, hive.digest], value(hive))
@@ -167,14 +167,14 @@ class RoomCollector(Collector):
         yield rtt
 
     def _gossip(self) -> Iterable[Metric]:
-        told = {
+        definitions = {
             "sent_datagrams": ("meshd_gossip_packets_sent", "Datagrams sent."),
             "received_datagrams": ("meshd_gossip_packets_received", "Datagrams received, refused ones included."),
             "sent_bytes": ("meshd_gossip_sent_bytes", "Bytes of datagrams sent."),
             "received_bytes": ("meshd_gossip_received_bytes", "Bytes of datagrams received."),
         }
         traffic = self._udp.traffic
-        for key, (name, text) in told.items():
+        for key, (name, text) in definitions.items():
             yield CounterMetricFamily(name, text, value=traffic[key])
         yield _counters(
             "meshd_gossip_packets_rejected", "Datagrams that were not ours to read.", "reason", self._udp.rejected
@@ -193,7 +193,7 @@ class RoomCollector(Collector):
         yield _counters("meshd_beacons_rejected", "Beacons and lines that were dropped.", "reason", beacons.rejected)
 
     def _chain(self) -> Iterable[Metric]:
-        told = {
+        definitions = {
             "failovers": ("meshd_failovers", "Routes changed in mid-answer."),
             "hedges": ("meshd_hedges", "Of these, because a hop was slow and not gone."),
             "recoveries": ("meshd_recoveries", "Stages replaced in answers that went on."),
@@ -206,7 +206,7 @@ class RoomCollector(Collector):
             "shared_products": ("meshd_shared_products", "Matrix products of which a partner computed a part."),
         }
         counters = self._this.models()[0].facts().counters
-        for key, (name, text) in told.items():
+        for key, (name, text) in definitions.items():
             yield CounterMetricFamily(name, text, value=counters.get(key, 0))
 
 

@@ -75,11 +75,11 @@ class FileLock:
             descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             deadline = time.monotonic() + timeout_s
-            told = False
+            announced = False
             while not system.try_lock(descriptor):
-                if not told and waiting is not None:
+                if not announced and waiting is not None:
                     waiting()
-                told = True
+                announced = True
                 if time.monotonic() >= deadline:
                     raise StateError(f"{self.path} is held by another process, and was for {timeout_s:g} s")
                 time.sleep(_RETRY_S)

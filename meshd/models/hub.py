@@ -258,7 +258,7 @@ class HubRepository:
             try:
                 return ask()
             except Exception as error:  # as in _ask
-                wait_s = told_to_wait_s(error)
+                wait_s = retry_after_s(error)
                 if wait_s is None:
                     raise
                 if wait_s > LONGEST_WAIT_S:
@@ -410,7 +410,7 @@ def without_config(names: Iterable[str], where: str, gguf: str) -> str:
     return f"config.json is missing from {where}: not a model that transformers loads"
 
 
-def told_to_wait_s(error: BaseException) -> float | None:
+def retry_after_s(error: BaseException) -> float | None:
     """The wait that a rate-limit response (HTTP 429) requests; None for other errors. Reads ``Retry-After`` (seconds or a date)
     and the hub's ``RateLimit`` (``"api";r=0;t=55``)."""
     answer = getattr(error, "response", None)

@@ -76,10 +76,10 @@ _log = logging.getLogger(__name__)
 
 
 class HealthSampler:
-    """Samples until cancelled; ``fill`` completes a sample, ``told`` gets it."""
+    """Samples until cancelled; ``fill`` completes a sample, ``publish`` gets it."""
 
-    def __init__(self, told: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
-        self._told = told
+    def __init__(self, publish: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
+        self._publish = publish
         self._fill = fill
         self._detector = JamDetector(os.cpu_count() or 1)  # the load is the machine's, so all its cores count
 
@@ -99,7 +99,7 @@ class HealthSampler:
     def _take(self, health: Health, lag_s: float) -> None:
         if self._fill is not None:
             health = self._fill(health)
-        self._told(replace(health, jammed=self._detector.judge(health, lag_s) or health.yielding))
+        self._publish(replace(health, jammed=self._detector.judge(health, lag_s) or health.yielding))
 
 
 def sample() -> Health:

@@ -122,7 +122,7 @@ class ThisNode:
 
     def summary(self) -> str:
         """One line for the service manager."""
-        return self._announcer.told or " ".join(self._state(self._hosts.first))
+        return self._announcer.summary or " ".join(self._state(self._hosts.first))
 
     def models(self) -> Sequence[ModelView]:
         return [ModelView(self, host) for host in self._hosts]
@@ -337,17 +337,17 @@ class Announcer:
 
     def __init__(self, log: EventLog, where: Callable[[], tuple[Endpoint, Endpoint]]) -> None:
         """``where``: the HTTP and the mesh address at which this node is reached now."""
-        self._told: dict[str, str] = {}  # by model
+        self._announced: dict[str, str] = {}  # by model
         self._log = log
         self._where = where
 
     @property
-    def told(self) -> str:
+    def summary(self) -> str:
         """The models and ranges that were logged last."""
-        return ", ".join(self._told.values())
+        return ", ".join(self._announced.values())
 
     def forget_all_but(self, models: Iterable[str]) -> None:
-        self._told = {name: self._told[name] for name in models if name in self._told}
+        self._announced = {name: self._announced[name] for name in models if name in self._announced}
 
     def listening(self, *, alone: bool) -> None:
         """Log `listening`. If no other device can reach this node (``alone``), add how to open it."""
@@ -372,9 +372,9 @@ class Announcer:
         """Log `ready` if ``state`` is settled and the model or range has changed. ``expects``: see `settled`."""
         name = spec.name if spec else ""
         what = f"{name or 'no model'} {layers or 'no layers'}"
-        if what == self._told.get(name) or not settled(*state, expects=expects):
+        if what == self._announced.get(name) or not settled(*state, expects=expects):
             return
-        self._told[name] = what
+        self._announced[name] = what
         healthy = sum(member.state == "alive" for member in directory.peers)
         url, mesh = self._addresses()
         text = f"{what} {url} mesh {mesh} {healthy} healthy peer{'' if healthy == 1 else 's'}"

@@ -50,11 +50,11 @@ class Notifier:
         """Ping the watchdog twice per interval and send ``status`` when it changes, until cancelled."""
         if self._socket is None:
             return
-        told = ""
+        last_line = ""
         while True:
             line = " ".join(status().split())
-            if line != told:
-                told = line
+            if line != last_line:
+                last_line = line
                 self.send(STATUS=line)
             if self.watchdog_s is not None:
                 self.send(WATCHDOG=1)

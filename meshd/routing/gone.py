@@ -58,8 +58,8 @@ def remedy(gone: Sequence[GoneHolder]) -> str:
 
 def gone_json(gone: Sequence[GoneHolder]) -> dict[str, Any]:
     """The field ``gone`` of a model's documents, which is absent if no device is to be named."""
-    told = {"names": [each.name for each in gone], "text": gone_words(gone), "remedy": remedy(gone)}
-    return {"gone": told} if gone else {}
+    details = {"names": [each.name for each in gone], "text": gone_words(gone), "remedy": remedy(gone)}
+    return {"gone": details} if gone else {}
 
 
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:

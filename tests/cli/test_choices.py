@@ -5,14 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.cli.bring_up import _on_node
-from meshd.cli.choices import Means, choices
+from meshd.cli.choices import Resources, choices
 from meshd.cli.loaded import _left_behind
 from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
 
 
 def test_offers_follow_memory_and_engines():
     def fits(*engines):
-        found = {each.name: each.fits for each in choices(Means(set(engines), 3000, 8000), [], [])}
+        found = {each.name: each.fits for each in choices(Resources(set(engines), 3000, 8000), [], [])}
         return [found[name] for name in ("smollm2-135m", "qwen3-4b", "qwen3-8b")]
 
     assert fits("torch") == ["this device", "the room", "7.4 GB short"]
@@ -21,14 +21,14 @@ def test_offers_follow_memory_and_engines():
 
 
 def test_what_is_there_is_offered_first_and_once():
-    found = choices(Means({"torch"}, 100, 100), ["Qwen/Qwen3-8B-GGUF:Q4_K_M"], [("mine", 50, "torch")])
+    found = choices(Resources({"torch"}, 100, 100), ["Qwen/Qwen3-8B-GGUF:Q4_K_M"], [("mine", 50, "torch")])
     assert [each.name for each in found if each.runs] == [found[0].name, "mine"]
     assert "qwen3-8b" not in [each.name for each in found]
 
 
 def test_a_model_that_cannot_answer_is_not_offered_as_served():
     found = choices(
-        Means({"llama"}, 224, 224), ["large", "torn"], [("large", 367, "llama")], {"large": None, "torn": 9}
+        Resources({"llama"}, 224, 224), ["large", "torn"], [("large", 367, "llama")], {"large": None, "torn": 9}
     )
     assert [(each.runs, each.fits, each.note) for each in found[:2]] == [
         (False, "143 MB short", "cannot answer"),

@@ -150,13 +150,13 @@ def test_a_chunk_beside_decoders_takes_about_as_long_as_they_do() -> None:
     assert chunk_rows(100.0, 512, 1e6) == chunk_rows(100.0, 512) <= 64 * STALL_MS / 100.0
 
 
-def test_company_is_known_between_steps_and_ends() -> None:
+def test_decoders_are_remembered_between_steps_until_they_stay_away() -> None:
     gathering = BatchWindow()
-    assert not gathering.in_company(0.0)
+    assert not gathering.has_decoders(0.0)
     gathering.ticked(["a"], 1.0, 0.02, alone=True)
     gathering.ticked([], 1.03, 0.03, alone=False)
-    assert gathering.in_company(1.05)
-    assert not gathering.in_company(1.2)
+    assert gathering.has_decoders(1.05)
+    assert not gathering.has_decoders(1.2)
     assert gathering.step_s == 0.02
 
 

@@ -109,11 +109,11 @@ def write_slice(folder: Path, layers: LayerRange, path: Path, **more: Any) -> Pa
     return path
 
 
-def test_widened_weights_are_those_that_the_blocks_stand_for(kept: StoredModel, tmp_path: Path) -> None:
-    def widen(data: bytes, kind: Any) -> Any:
+def test_dequantized_weights_are_those_that_the_blocks_stand_for(kept: StoredModel, tmp_path: Path) -> None:
+    def dequantize(data: bytes, kind: Any) -> Any:
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind)
 
-    write_slice(kept.path, LayerRange(0, 1), tmp_path / "wide", widen=widen)
+    write_slice(kept.path, LayerRange(0, 1), tmp_path / "wide", dequantize=dequantize)
     original = {tensor.name: tensor for tensor in gguf.GGUFReader(tmp_path / "tiny-Q4.gguf").tensors}
     wide = {tensor.name: tensor for tensor in gguf.GGUFReader(tmp_path / "wide").tensors}
     tensor = original["blk.0.ffn_down.weight"]

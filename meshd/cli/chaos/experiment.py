@@ -280,8 +280,8 @@ def trace(report: Report, asked: ObservedRequest, struck: Struck) -> str:
             mine = event.get("session") in asked.sessions
             room = event["ev"] in _ROOM and asked.began_s - 5.0 <= at_s <= asked.ended_s + 0.5
             if mine or room:
-                told = {key: value for key, value in event.items() if key not in ("ev", "t", "node", "name")}
-                lines.append(f"  {at_s:8.2f} {name} {event['ev']} {told}")
+                details = {key: value for key, value in event.items() if key not in ("ev", "t", "node", "name")}
+                lines.append(f"  {at_s:8.2f} {name} {event['ev']} {details}")
     return "\n".join([lines[0], *sorted(lines[1:], key=_time)])
 
 

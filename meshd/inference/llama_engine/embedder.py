@@ -26,7 +26,7 @@ from meshd import device
 from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.library import VERSION, Model, describe, widen
+from meshd.inference.llama_engine.library import VERSION, Model, dequantize, describe
 from meshd.inference.llama_engine.relative_bias import RelativeBias
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.weights import loading_warnings
@@ -257,7 +257,7 @@ class _TypedTable:
         self._kind, self._difference = table.kind, types[1] - types[0]
 
     def rows(self, ids: Array, inputs: Sequence[TokenInput]) -> Array:
-        rows = widen(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1)
+        rows = dequantize(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1)
         for each, end in zip(inputs, accumulate(each.tokens for each in inputs), strict=True):
             rows[end - each.tokens + (each.second or each.tokens) : end] += self._difference
         return rows
@@ -269,4 +269,4 @@ def _rows_of(types: Part | None) -> int:
 
 
 def _values(part: Part) -> Any:
-    return widen(b"".join(part.pieces() if part.pieces else ()), part.kind).reshape(part.shape)
+    return dequantize(b"".join(part.pieces() if part.pieces else ()), part.kind).reshape(part.shape)

@@ -49,7 +49,7 @@ class _Traits(ctypes.Structure):
         ("name", ctypes.c_char_p),
         *((name, ctypes.c_int64) for name in ("values", "interleaved", "size")),
         ("quantised", ctypes.c_bool),
-        ("widen", ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, ctypes.c_int64)),
+        ("to_float", ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, ctypes.c_int64)),
     ]
 
 
@@ -58,14 +58,14 @@ def _traits(kind: int) -> Any:
     return function("get_type_traits", ctypes.POINTER(_Traits), ctypes.c_int)(kind).contents
 
 
-def widen(data: bytes, kind: IntEnum) -> Array:
+def dequantize(data: bytes, kind: IntEnum) -> Array:
     """Dequantise blocks to float32. Matches the ``gguf`` package, but is several times as fast."""
     values, size = BLOCKS[kind]
     traits = _traits(int(kind))
-    if (traits.values, traits.size) != (values, size) or not traits.widen:  # another version's, or nothing to do
+    if (traits.values, traits.size) != (values, size) or not traits.to_float:  # another version's, or nothing to do
         return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind).astype(np.float32)
     out: Array = np.empty(len(data) // size * values, np.float32)
-    traits.widen(data, out.ctypes.data, len(out))
+    traits.to_float(data, out.ctypes.data, len(out))
     return out
 
 

@@ -45,11 +45,11 @@ from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
-Widen = Callable[[bytes, IntEnum], Any]
+Dequantize = Callable[[bytes, IntEnum], Any]
 """Dequantises blocks to a float32 array."""
 
 STAND_IN_TOKENS: Final = 32
-_PIECE_BYTES: Final = 256 << 10  # widened, a piece still fits the processor's cache
+_PIECE_BYTES: Final = 256 << 10  # dequantized, a piece still fits the processor's cache
 _SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 
@@ -86,15 +86,17 @@ class GgufSlice:
             yield path
 
 
-def slice_of(folder: Path, layers: LayerRange, *, widen: Widen | None = None) -> GgufSlice:
-    """The slice for ``layers``. ``widen`` makes all its matrices float32, up to eight times the size."""
+def slice_of(folder: Path, layers: LayerRange, *, dequantize: Dequantize | None = None) -> GgufSlice:
+    """The slice for ``layers``. ``dequantize`` makes all its matrices float32, up to eight times the size."""
     with disk_errors(folder):
         facts = read_facts(folder)
         held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
         records = read_manifest(folder).tensors
     holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
     piece = cut_slice(folder, facts, holes, held, layers)
-    return piece if widen is None else replace(piece, parts=[_widened(part, widen) for part in piece.parts])
+    return (
+        piece if dequantize is None else replace(piece, parts=[_dequantized(part, dequantize) for part in piece.parts])
+    )
 
 
 def cut_slice(
@@ -203,9 +205,9 @@ def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
             left -= len(data)
 
 
-def _widened(part: Part, widen: Widen) -> Part:
+def _dequantized(part: Part, dequantize: Dequantize) -> Part:
     f32, pieces = TYPES["F32"], part.pieces
     if pieces is None or part.kind == f32 or part.kind.name not in GGUF:
         return part
 
-    return replace(part, kind=f32, place=None, pieces=lambda: (widen(data, part.kind) for data in pieces()))
+    return replace(part, kind=f32, place=None, pieces=lambda: (dequantize(data, part.kind) for data in pieces()))

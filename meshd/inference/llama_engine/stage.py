@@ -42,7 +42,7 @@ from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
-from meshd.inference.llama_engine.library import VERSION, describe, start, widen
+from meshd.inference.llama_engine.library import VERSION, dequantize, describe, start
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
@@ -92,7 +92,7 @@ _RELEASED_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")  # the models that relea
 _RECORDING_BYTES: Final = 64 * MB
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
 _RECORDED_LAYERS: Final = 8
-_MOST_WIDENED: Final = 8  # 4 bits to 32
+_DEQUANTIZED_GROWTH: Final = 8  # 4 bits to 32
 
 
 class LlamaState:
@@ -191,7 +191,7 @@ class LlamaState:
 
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
-    ``precise`` computes in float32 from widened weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
+    ``precise`` computes in float32 from dequantized weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
     With ``draft_head`` it is a `worker.stage.DraftingStage`. Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
@@ -754,7 +754,7 @@ def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> 
     """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
     rules = architecture_of(read_facts(folder).values)
     together = not rules.recurrent and tensors_are_known()
-    size = max(spec.layer_bytes) * (_MOST_WIDENED if precise else 1)
+    size = max(spec.layer_bytes) * (_DEQUANTIZED_GROWTH if precise else 1)
     count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
     count = spec.num_layers if rules.uncut else count
     for layer in range(start, spec.num_layers, count):
@@ -776,4 +776,4 @@ class TokenTable:
         self._scale = np.sqrt(np.float32(stored.config["hidden_size"])) if rules.scaled else np.float32(scale)
 
     def __call__(self, ids: Array) -> Array:
-        return widen(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1) * self._scale
+        return dequantize(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1) * self._scale

@@ -169,7 +169,7 @@ class ModelWeights:
         return data
 
     def _scratch(self, size: int) -> mmap.mmap:
-        """Memory for a part that is made, such as a widened one. If the device has too little, a nameless file backs it."""
+        """Memory for a part that is made, such as a dequantized one. If the device has too little, a nameless file backs it."""
         if self._spills:
             with tempfile.TemporaryFile(dir=self._slice.folder) as file:
                 file.truncate(size)
@@ -177,7 +177,7 @@ class ModelWeights:
         memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
         if sys.platform == "linux":
             with contextlib.suppress(OSError):
-                memory.madvise(mmap.MADV_HUGEPAGE)  # else page faults take longer than the widening
+                memory.madvise(mmap.MADV_HUGEPAGE)  # else page faults take longer than dequantizing
         return memory
 
     # --- tensors that are copied --------------------------------------------------------------------------------------

@@ -44,7 +44,7 @@ _SAMPLE_OUTPUTS: Final = 256
 _PROMPT: Final = 70
 _ANSWER: Final = 4
 _PIECES: Final = (1, 33, 31, 5, 1, 2, 1)  # of both together
-_COMPANY: Final = 90
+_BATCH_MATE_ROWS: Final = 90
 _ROUNDING: Final = 2  # bump when meshd's own operators (experts, sinks) round differently
 
 
@@ -169,8 +169,8 @@ def attention_steady(
     other = PackedState(LayerRange(0, 1), logs=False)
     other.put(0, 0, keys.flip(1), values.flip(1))
     alone, beside = (
-        attention.attend(state, first, query[:1], prompt_len=0, scale=scale, beside=company)
-        for company in (None, other)
+        attention.attend(state, first, query[:1], prompt_len=0, scale=scale, beside=batch_mate)
+        for batch_mate in (None, other)
     )
     return torch.equal(alone, beside)
 
@@ -184,16 +184,16 @@ def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str 
     )
     width = getattr(config, "head_dim", None) or config.hidden_size // heads
     if not attention_steady(heads, groups, width, skeleton.torch_dtype, device):
-        return "attention gives a row other bits in other company"
+        return "attention gives a row other bits in another batch"
     layers = sample_range(skeleton)
     total = skeleton.at_most(_PROMPT + _ANSWER)
     prompt = _prompt_of(total)
     rows = sample_rows(skeleton, total)
-    company = sample_rows(skeleton, skeleton.at_most(_COMPANY), 8)
+    batch_mate = sample_rows(skeleton, skeleton.at_most(_BATCH_MATE_ROWS), 8)
     alone, alone_state = _walk(stage, layers, rows, [prompt] + [1] * (total - prompt))
-    mixed, mixed_state = _walk(stage, layers, rows, _within(total, _PIECES), company)
+    mixed, mixed_state = _walk(stage, layers, rows, _within(total, _PIECES), batch_mate)
     replayed, replayed_state = _walk(stage, layers, rows, [total])
-    for what, got, state in (("in company", mixed, mixed_state), ("replayed", replayed, replayed_state)):
+    for what, got, state in (("in a batch", mixed, mixed_state), ("replayed", replayed, replayed_state)):
         if not torch.equal(alone, got):
             return f"rows computed {what} differ from those computed alone"
         if not _same_kv(alone_state, state, total):
@@ -218,16 +218,16 @@ def _prompt_of(total: int) -> int:
 
 
 def _walk(
-    stage: Steps, layers: LayerRange, rows: torch.Tensor, sizes: Sequence[int], company: torch.Tensor | None = None
+    stage: Steps, layers: LayerRange, rows: torch.Tensor, sizes: Sequence[int], batch_mate: torch.Tensor | None = None
 ) -> tuple[torch.Tensor, SessionState]:
-    """Run one session through ``layers`` in steps of ``sizes``, keeping all outputs. ``company``: another session's rows."""
+    """Run one session through ``layers`` in steps of ``sizes``, keeping all outputs. ``batch_mate``: another session's rows."""
     state, other = stage.state(layers), stage.state(layers)
     parts, start, beside = [], 0, 0
     for size in sizes:
         items = [Item(state, start, size, size, _prompt_of(len(rows)), rows[start : start + size])]
-        if company is not None:
-            n = min(len(company) - beside, 1 + start // 2)
-            other_item = Item(other, beside, n, n, len(company) // 2, company[beside : beside + n])
+        if batch_mate is not None:
+            n = min(len(batch_mate) - beside, 1 + start // 2)
+            other_item = Item(other, beside, n, n, len(batch_mate) // 2, batch_mate[beside : beside + n])
             items = [other_item, *items] if n else items
             beside += n
         parts.append(stage.step(layers, items)[-1])

@@ -96,7 +96,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
     kv_bytes, private_bytes = options.kv_bytes, None
     if options.memory_bytes is not None:
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
-        # Copies of weights make torch faster, but the model's whole context and some company come first.
+        # Copies of weights make torch faster, but the model's whole context and a small batch come first.
         private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
     return messages.WorkerConfig(
         folder=str(folder.resolve()),

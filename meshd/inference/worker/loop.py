@@ -225,8 +225,8 @@ class Loop:
         """Compute the next batch; return its number of decode rows."""
         began, window = self._clock(), self._window
         waiting = self._batcher.decoding
-        company = bool(waiting) or window.in_company(began)
-        step_ms = window.step_s * 1e3 if company and window.step_s else None
+        others_decode = bool(waiting) or window.has_decoders(began)
+        step_ms = window.step_s * 1e3 if others_decode and window.step_s else None
         decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
         slices = self._batcher.take(max(most, self._fewest_rows), decoding)

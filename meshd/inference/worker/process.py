@@ -127,11 +127,11 @@ class _Progress:
     def __init__(self, link: WorkerLink, number: int) -> None:
         self._link = link
         self._number = number
-        self._told = -1.0
+        self._reported = -1.0
 
     def __call__(self, part: float) -> None:
-        if part >= self._told + 0.01:
-            self._told = part
+        if part >= self._reported + 0.01:
+            self._reported = part
             self._link.reply(self._number, messages.LoadProgress(part).message())
 
 

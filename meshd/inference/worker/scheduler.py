@@ -34,7 +34,7 @@ Tag = TypeVar("Tag", bound=Hashable)
 BLOCK_ROWS: Final = 32
 # Half of that makes a slow device read all weights twice as often: 1.5 times the work (measured).
 STALL_MS: Final = 500.0
-COMPANY_STEPS: Final = 1.5
+MAX_CHUNK_STEPS: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,9 +57,9 @@ def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, b
     """Return a tick's prefill budget, up to ``most`` rows, so that a new run waits about `STALL_MS`.
 
     ``measured_ms_64`` is the time for 64 rows through all held layers. ``step_ms`` is a decode step's time, given while a session
-    decodes. It limits a chunk to `COMPANY_STEPS` such steps.
+    decodes. It limits a chunk to `MAX_CHUNK_STEPS` such steps.
     """
-    within_ms = STALL_MS if step_ms is None else min(STALL_MS, COMPANY_STEPS * step_ms)
+    within_ms = STALL_MS if step_ms is None else min(STALL_MS, MAX_CHUNK_STEPS * step_ms)
     affordable = int(64 * within_ms / max(measured_ms_64, 1e-3))
     return min(most, max(block_rows, affordable - affordable % block_rows))
 
@@ -223,7 +223,7 @@ SHARE: Final = 0.1  # of a step: longest wait for sessions that return directly
 SHARE_AFAR: Final = 0.25
 QUIET: Final = 0.12  # of a step: a batch is complete after this long without an arrival
 RECENT: Final = 3  # ticks
-COMPANY: Final = 4.0  # decoders count as gone this many steps after the last tick
+GONE_AFTER_STEPS: Final = 4.0  # decoders count as gone this many steps after the last tick
 NEWEST: Final = 0.2
 _MOST_ANSWERED: Final = 1024
 
@@ -246,9 +246,9 @@ class BatchWindow:
         """The duration of a decode-only tick; None before the first."""
         return self._step_s
 
-    def in_company(self, now: float) -> bool:
+    def has_decoders(self, now: float) -> bool:
         """True while any session is decoding, even if none has a step queued now."""
-        return any(self._ticks) and self._step_s is not None and now - self._ended <= COMPANY * self._step_s
+        return any(self._ticks) and self._step_s is not None and now - self._ended <= GONE_AFTER_STEPS * self._step_s
 
     def arrived(self, session: Hashable, at: float) -> None:
         """Record a decode step's arrival."""

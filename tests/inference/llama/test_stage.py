@@ -15,7 +15,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd import device  # after the check for the extra
 from meshd.dtypes import DTYPES
 from meshd.errors import NeedRows
-from meshd.inference.llama_engine.library import widen
+from meshd.inference.llama_engine.library import dequantize
 from meshd.inference.llama_engine.stage import LlamaStage, LlamaState
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.stage import Item
@@ -321,10 +321,10 @@ def test_its_qspec_is_recorded_without_torch_and_tells_a_missing_layer(llama: tu
 
 
 @pytest.mark.parametrize("kind", ["Q4_K", "Q6_K", "Q8_0", "Q5_0", "F16", "BF16", "F32", "IQ4_XS", "MXFP4"])
-def test_the_library_widens_weights_as_the_gguf_package_does(kind: str) -> None:
+def test_the_library_dequantizes_as_the_gguf_package_does(kind: str) -> None:
     known = gguf.GGMLQuantizationType[kind]
     data = np.random.default_rng(1).integers(0, 100, 64 * gguf.GGML_QUANT_SIZES[known][1], np.uint8)
-    np.testing.assert_array_equal(widen(data.tobytes(), known), gguf.quants.dequantize(data, known))
+    np.testing.assert_array_equal(dequantize(data.tobytes(), known), gguf.quants.dequantize(data, known))
 
 
 def test_a_recording_reads_its_weights_for_many_prompts_at_once(tmp_path: Path) -> None:

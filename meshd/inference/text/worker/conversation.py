@@ -168,8 +168,8 @@ def _plain_schema(schema: object) -> dict[str, Any]:
 
 
 def _described(description: object, schema: Mapping[str, Any]) -> str:
-    told = f"JSON Schema: {json.dumps(schema, ensure_ascii=False)}" if schema else ""
-    return " ".join(filter(None, (str(description or ""), told)))
+    schema_text = f"JSON Schema: {json.dumps(schema, ensure_ascii=False)}" if schema else ""
+    return " ".join(filter(None, (str(description or ""), schema_text)))
 
 
 def plain_messages(messages: Messages) -> list[dict[str, Any]]:

@@ -64,8 +64,8 @@ class Jinja:
         except CallerError:
             raise
         except Exception as error:  # an untrusted template can raise anything
-            told = str(error) or type(error).__name__
-            raise CallerError(f"the chat template refuses these messages: {told}", param="messages") from error
+            reason = str(error) or type(error).__name__
+            raise CallerError(f"the chat template refuses these messages: {reason}", param="messages") from error
         return "".join(parts)
 
 
