@@ -23,13 +23,17 @@ from meshd.cli import (
     invite,
     keys,
     lifecycle,
-    loaded,
+    list_models,
     models,
     plan,
+    ps,
+    qspec,
+    rm,
     run_model,
     search,
     service,
     show,
+    stop,
     tables,
     upgrade,
     verify,
@@ -93,10 +97,10 @@ def _start() -> None:
 app.command("run", short_help="Download a model, load it and chat.")(run_model.run)
 app.command("search", short_help="Find models, and see which fit the room.")(search.search)
 app.command("show", short_help="A model's size, context, capabilities and licence.")(show.show)
-app.command("list")(loaded.list_models)
-app.command("ls", hidden=True)(loaded.list_models)
-app.command("ps")(loaded.ps)
-app.command("stop", short_help="Unload a model, or end this device's node.")(loaded.stop)
+app.command("list")(list_models.list_models)
+app.command("ls", hidden=True)(list_models.list_models)
+app.command("ps")(ps.ps)
+app.command("stop", short_help="Unload a model, or end this device's node.")(stop.stop)
 app.command("demo", short_help="See four nodes on this device, one killed in mid-answer.")(demo.demo)
 app.command("ask", short_help="Ask one question.")(ask.ask)
 app.command("chat", short_help="Have a conversation.")(ask.chat)
@@ -115,11 +119,11 @@ app.command("routes", short_help="The routes that this node uses, and their spee
 app.command("status")(tables.status)
 app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(models.pull)
-app.command("models")(models.models)
-app.command("rm")(models.remove)
+app.command("models")(list_models.models)
+app.command("rm")(rm.remove)
 app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)
 app.command("cache", short_help="Show or erase the conversations on the disk.")(cache.cache)
-app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(models.qspec)
+app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(qspec.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)
 app.command("plan", short_help="Divide a model among devices that you describe.")(plan.plan)

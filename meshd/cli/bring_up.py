@@ -11,8 +11,8 @@ from typing import Final
 
 import typer
 
-from meshd.cli import embedders, models
-from meshd.cli.common import bars
+from meshd.cli import embedders
+from meshd.cli.common import bars, warn
 from meshd.cli.loaded import hive_of, listed_in, order
 from meshd.cli.loading import (
     Document,
@@ -107,7 +107,7 @@ def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
 def _pass_on_warnings(room: Client, name: str) -> None:
     for warning in room.get("/status")["warnings"]:
         if name in warning:
-            models.warn(warning)
+            warn(warning)
 
 
 def _until_it_answers(room: Client, name: str, look: Look) -> Document:

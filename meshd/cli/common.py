@@ -57,6 +57,9 @@ Watch = Annotated[bool, typer.Option("--watch", help="Repeat every second until 
 StateDir = Annotated[
     Path | None, typer.Option("--state-dir", envvar="MESHD_STATE_DIR", help="The node's state folder.", metavar="DIR")
 ]
+ModelsDir = Annotated[
+    Path | None, typer.Option("--models-dir", metavar="DIR", help="The model store; default: that of the node.")
+]
 
 
 def _unless_state_flag(context: typer.Context, urls: list[str] | None) -> list[str] | None:
@@ -121,6 +124,11 @@ def styled(text: str, *, err: bool = False, **style: Any) -> None:
     """Print like `typer.secho`, whose own escape sequences the filter of a terminal would replace."""
     stream = sys.stderr if err else sys.stdout
     typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
+
+
+def warn(text: str) -> None:
+    """Print a warning on stderr."""
+    typer.echo(f"meshd: warning: {text}", err=True)
 
 
 def state_dir(given: Path | None) -> Path:

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from meshd.cli import background, models
+from meshd.cli import background
 from meshd.cli.choices import Resources, choice, size_text
-from meshd.cli.common import Json, NodeUrl, StateDir, plain_table, show, state_dir, text_of
+from meshd.cli.common import Json, NodeUrl, StateDir, plain_table, show, state_dir, text_of, warn
 from meshd.cli.loaded import foreign_urls
 from meshd.cli.run_model import Launch
 from meshd.errors import LocalError, UsageError
@@ -58,7 +58,7 @@ def search(
                 raise LocalError(
                     f"nothing in the catalog matches, and the hub was not searched: {error.message}"
                 ) from None
-            models.warn(f"the hub was not searched: {error.message}")
+            warn(f"the hub was not searched: {error.message}")
     found = [_result(resources, hit) for hit in hits]
     show(lambda: [asdict(each) for each in found], lambda _: _table(found), as_json=as_json, watch=False)
     if found and not as_json:

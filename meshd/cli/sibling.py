@@ -9,6 +9,7 @@ import typer
 from meshd import config
 from meshd.cli import background, models
 from meshd.cli.choices import size_text
+from meshd.cli.common import warn
 from meshd.cli.loading import Document, models_of, present
 from meshd.election.budget import Footprint
 from meshd.errors import MeshdError
@@ -38,7 +39,7 @@ def fetch_where_it_pays(name: str, peers: Document, status: Document, store: Mod
         )
         models.fetch(sibling.name, store, reuse=True)
     except MeshdError as error:
-        models.warn(f"answers go without the guesses of {sibling.name}: {error.message}")
+        warn(f"answers go without the guesses of {sibling.name}: {error.message}")
     except KeyboardInterrupt:
         typer.echo(f"skipped; `meshd pull {sibling.name}` continues", err=True)
 

@@ -16,8 +16,9 @@ from typing import Annotated, Final
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import Json, StateDir, bars, model_name, state_dir
-from meshd.cli.models import ModelsDir, can_record, quiet_retries, record
+from meshd.cli.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
+from meshd.cli.models import quiet_retries
+from meshd.cli.qspec import can_record, record
 from meshd.errors import LocalError, MeshdError
 from meshd.identity.state_folder import holder_of
 from meshd.models import backup, repair_log

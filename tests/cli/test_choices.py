@@ -6,8 +6,8 @@ import pytest
 
 from meshd.cli.bring_up import _on_node
 from meshd.cli.choices import Resources, choices
-from meshd.cli.loaded import _left_behind
 from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
+from meshd.cli.stop import _left_behind
 
 
 def test_offers_follow_memory_and_engines():

@@ -1,0 +1,89 @@
+"""``meshd list | models``: the models of this device and its room, or only those in this device's store."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import typer
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from meshd.cli import background
+from meshd.cli.choices import size_text, weight_mb
+from meshd.cli.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir
+from meshd.cli.loaded import foreign_urls, listed_in, reach
+from meshd.cli.loading import Document
+from meshd.cli.models import document_of
+from meshd.cli.ps import loaded_models, models_table
+from meshd.vocabulary import MB
+
+
+def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:
+    room = reach(foreign_urls(url, state), state_dir(state))
+    if room is None:
+        return {}
+    with room:
+        return listed_in(room) or {}
+
+
+def list_models(
+    url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
+) -> None:
+    """The models on this device and in the room."""
+    stored = background.store(state_dir(state), models_dir).models()
+    rows = {model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored}
+    for row in loaded_models(url, state):
+        elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
+        rows.setdefault(row["model"], elsewhere)["room"] = row["room"]
+    for name, listed in _listed(url, state).items():
+        row = rows.setdefault(name, {"name": name, "digest": listed["digest"], "dtype": None, "bytes": 0, "path": None})
+        row["room"] = (listed["state"] != "failed" and row.get("room")) or listed["state"]
+        if gone := listed.get("gone"):
+            row["gone"] = gone
+    show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
+
+
+def _list_table(rows: Sequence[Document]) -> RenderableType:
+    cells = [
+        {
+            "name": row["name"],
+            "digest": (row["digest"] or "")[:8],
+            "quantisation": row.get("quantization") or row["dtype"],
+            "weights": row["path"] and _weights(row),
+            "room": row["room"],
+        }
+        for row in rows
+    ]
+    if not cells:
+        return "no models yet: `meshd run` offers some"
+    notes = [Text(f"{row['name']}: {gone['text']}: {gone['remedy']}") for row in rows if (gone := row.get("gone"))]
+    return Group(models_table(cells, "name"), *notes)
+
+
+def _weights(row: Document) -> str:
+    size, held = size_text(row["weight_mb"]), row["layers_on_disk"]
+    return size if held == row["num_layers"] else f"{size} ({held} of {row['num_layers']} layers)"
+
+
+def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
+    """The models on this device."""
+    found = background.store(state_dir(state), models_dir).models()
+    if as_json:
+        typer.echo(json.dumps([document_of(model) for model in found], indent=2))
+        return
+    table = Table(box=None, pad_edge=False)
+    for heading in ("name", "layers", "dtype", "MB", "qspec", "digest"):
+        table.add_column(heading)
+    for model in found:
+        table.add_row(
+            model.name,
+            str(model.spec.num_layers),
+            model.spec.dtype,
+            str(model.disk_bytes // MB),
+            "yes" if model.qspec.exists() else "no",
+            model.spec.digest,
+        )
+    console.print(table if found else "no models yet: meshd pull smollm2-135m")

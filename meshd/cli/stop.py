@@ -1,0 +1,131 @@
+"""``meshd stop``: unload a model here or in the whole room, or end this device's node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from meshd.cli import background
+from meshd.cli.common import NodeUrl, StateDir, state_dir
+from meshd.cli.install import reported
+from meshd.cli.loaded import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning
+from meshd.cli.loading import Document, models_of, own_model, present
+from meshd.client import Client
+from meshd.doctor.finding import span
+from meshd.doctor.layers import absent
+from meshd.errors import LocalError, UsageError
+from meshd.identity.state_folder import holder_of
+from meshd.install.services.choice import controlled
+from meshd.models.names import find_model
+
+
+def _keep(folder: Path, names: Mapping[str, bool]) -> None:
+    from meshd.hosting import kept_models
+
+    kept_models.write(folder, names)
+
+
+def stop(
+    model: Annotated[str | None, typer.Argument(help="A name as `meshd ps` shows it.")] = None,
+    in_room: Annotated[
+        bool, typer.Option("--room", help="Take the model off the room's list: all nodes unload it.")
+    ] = False,
+    url: NodeUrl = None,
+    state: StateDir = None,
+) -> None:
+    """Unload a model on this device. Without a model, end this device's node. Other nodes take over running answers."""
+    folder, foreign = state_dir(state), foreign_urls(url, state)
+    if len(foreign) > 1:
+        raise UsageError("--url: give the one node that is meant")
+    if model is None and in_room:
+        raise UsageError("--room takes a model off the room's list: give its name, as in `meshd stop MODEL --room`")
+    if model is None and not foreign:
+        typer.echo(_end_node(folder))
+        return
+    room = reach(foreign, folder)
+    if room is None:
+        typer.echo(_forget(folder, model or "", in_room=in_room))
+        return
+    with room:
+        if model is None:
+            order(room, "stop")
+            typer.echo(f"the node at {foreign[0]} is stopping")
+            return
+        listed = listed_in(room)
+        if in_room:
+            _unlist(room, model, listed)
+            return
+        status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
+        meant = find_model(name, listed or ())
+        everywhere = meant and f"`meshd stop {meant} --room` takes it off the room's list"
+        own = own_model(status, name)
+        others = [peer for peer in present(peers) if peer is not peers["self"]]
+        theirs = {peer["name"]: its for peer in others if (its := own_model(peer, own["model"] if own else name))}
+        elsewhere = ", ".join(theirs)
+        if own is None and everywhere:
+            raise LocalError(f"{model[:200]!r} is not loaded on this node; {everywhere}")
+        if own is None and elsewhere:
+            raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
+        if own is None:
+            served = ", ".join(each["model"] for each in models_of(status)) or "no model"
+            raise LocalError(
+                f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone ends the node"
+            )
+        order(room, "unload", model=own["model"])
+    typer.echo(f"unloaded {own['model']}")
+    if elsewhere:
+        typer.echo(f"{_left_behind(own, theirs)}; {everywhere or 'stop it there too'}", err=True)
+
+
+def _left_behind(own: Document, theirs: Mapping[str, Document]) -> str:
+    """What becomes of a model that this node unloads, while other nodes still have it."""
+    held = [{"layers": model["layers"], "progress": 1.0} for model in theirs.values() if model["layers"]]
+    gaps = absent({"missing": [own["layers"]] if own["layers"] else [], "loading": held})
+    if not gaps:
+        return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
+    return (
+        f"the room can no longer answer with it, unless {' or '.join(theirs)} has the memory to take over layers"
+        f" {', '.join(map(span, gaps))}. `meshd run {own['model']}` loads it here again"
+    )
+
+
+def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> None:
+    if listed is None:
+        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
+    done = order(room, "unload", model=model, room=True)
+    typer.echo(f"took {done['model']} off the room's list")
+    if done["unreached"]:
+        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
+
+
+def _end_node(folder: Path) -> str:
+    runs, service = holder_of(folder) is not None, controlled(folder)
+    if service is not None:  # it would start the node again
+        with reported():
+            service.stop()
+    if not (background.stop(folder) or runs):
+        return no_node_hint(folder)
+    names = ", ".join(kept(folder))
+    _keep(folder, {})
+    listed = ", ".join(returning(folder))
+    stays = f"; {listed} will return with it, from the room's list" if listed else ""
+    at_boot = "; it starts again at the next boot" if service else ""
+    return "stopped this device's node" + (f", and unloaded {names}" if names else "") + stays + at_boot
+
+
+def _forget(folder: Path, model: str, *, in_room: bool) -> str:
+    """Unload a model while no node runs: it does not return."""
+    from meshd.room_list import service
+
+    if name := service.stop_offline(folder, model.partition(",")[0], in_room=in_room):
+        spreads = ", and tell the other nodes" if in_room else ""
+        return f"{NO_NODE}; its next start will not load {name}{spreads}"
+    names = kept(folder)
+    name = find_model(model.partition(",")[0], [given.partition(",")[0] for given in names])
+    if name is None:
+        raise LocalError(f"{model[:200]!r} is not loaded, as {NO_NODE}; for another device's node add --url ADDRESS")
+    _keep(folder, {given: here for given, here in names.items() if given.partition(",")[0] != name})
+    return f"{NO_NODE}; its next start will not load {name}"
