@@ -20,8 +20,7 @@ from meshd.directory import Roster
 from meshd.election.assign import assign
 from meshd.election.capacity import Participant
 from meshd.election.settings import ElectionSettings
-from meshd.gossip import messages
-from meshd.gossip.messages import ExchangeMessage, ExchangeStep
+from meshd.gossip.messages.push_pull import ExchangeMessage, ExchangeStep, encode_exchange, exchange_untrusted
 from meshd.routing.bandit import BanditPlanner
 from meshd.vocabulary import MB
 from tests.election.specs import hash_spec
@@ -77,7 +76,7 @@ def _one_node(size: int) -> dict[str, Any]:
     net = SimNet(vpn=Vpn())
     for index in range(size):
         net.start(index)
-    words = [messages.exchange_untrusted(net.core(i).exchange_begin(), node_id(i)).words[0] for i in range(1, size)]
+    words = [exchange_untrusted(net.core(i).exchange_begin(), node_id(i)).words[0] for i in range(1, size)]
     core, roster = net.core(0), Roster(node_id(0))
 
     def publish() -> None:
@@ -87,7 +86,7 @@ def _one_node(size: int) -> dict[str, Any]:
         roster.build()
 
     tracemalloc.start()
-    core.exchange_serve(node_id(1), messages.encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words))), net.now)
+    core.exchange_serve(node_id(1), encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words))), net.now)
     publish()
     memory_mb = tracemalloc.get_traced_memory()[0] / MB
     tracemalloc.stop()

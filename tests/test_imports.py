@@ -20,7 +20,8 @@ PURE = [
     for package, names in {
         "": "vocabulary dtypes errors directory kv_budget",
         "links.": "frame multiplex interface codec fault",
-        "gossip.": "messages member state membership failure_detector window_detector dissemination refutation core"
+        "gossip.messages.": "encoding adverts statements health datagrams push_pull",
+        "gossip.": "member state membership failure_detector window_detector dissemination refutation core"
         " sightings sites beacons.messages",
         "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast",

@@ -11,13 +11,7 @@ from msgspec import Meta, field
 
 from meshd.admission.qspec import COMPARED
 from meshd.errors import BadFrame
-from meshd.links.codec import (
-    Digest,
-    Payload,
-    Size,
-    TokenId,
-    convert_untrusted,
-)
+from meshd.links.codec import Digest, Payload, Size, TokenId, convert_untrusted
 from meshd.vocabulary import LayerRange
 
 PROMPTS_CAP: Final = 9

@@ -49,14 +49,7 @@ from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.sse import stream_events
 from meshd.api.views import RoomDocument, targets
 from meshd.chain.context import advertised_context
-from meshd.errors import (
-    MethodNotAllowed,
-    ModelNotFound,
-    NoOtherEntry,
-    NotFound,
-    NotReady,
-    StageUnavailable,
-)
+from meshd.errors import MethodNotAllowed, ModelNotFound, NoOtherEntry, NotFound, NotReady, StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.catalog import is_short_name
 from meshd.models.names import find_model, nearest_model

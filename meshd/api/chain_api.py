@@ -28,13 +28,7 @@ from meshd.api.answer import (
 )
 from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.assistant_message import AssistantMessage
-from meshd.api.body import (
-    EntryModel,
-    chat_prompt,
-    read_sampling,
-    room_for,
-    with_room,
-)
+from meshd.api.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
 from meshd.api.fields import Fields
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.api.next_turn import prepare_next_turn

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from msgspec import field
 
-from meshd.links.codec import (
-    Payload,
-    Size,
-)
+from meshd.links.codec import Payload, Size
 from meshd.vocabulary import LayerRange
 
 

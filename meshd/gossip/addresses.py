@@ -19,7 +19,7 @@ from typing import Final
 
 import ifaddr
 
-from meshd.gossip.messages import MAX_ADDRESSES
+from meshd.gossip.messages.adverts import MAX_ADDRESSES
 from meshd.vocabulary import Endpoint
 
 _NOT_FOR_PEERS: Final = (

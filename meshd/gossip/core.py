@@ -18,13 +18,23 @@ from random import Random
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import messages
 from meshd.gossip.beacons.messages import Beacon
 from meshd.gossip.dissemination import AdvertRequests, PushPull, Spreader
 from meshd.gossip.failure_detector import SwimDetector
 from meshd.gossip.member import Rank, Record
 from meshd.gossip.membership import MemberTable
-from meshd.gossip.messages import Accusation, Datagram, Jam, Kind, Rumour, Sign, SignedAdvert, Verify
+from meshd.gossip.messages.datagrams import (
+    Accusation,
+    Datagram,
+    Jam,
+    Kind,
+    Rumour,
+    SignedAdvert,
+    datagram_untrusted,
+    pack_jam,
+)
+from meshd.gossip.messages.health import health_head
+from meshd.gossip.messages.statements import Sign, Verify
 from meshd.gossip.refutation import LocalAdvert, Refutation
 from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
@@ -151,7 +161,7 @@ class GossipCore:
         self._room.set_health(health, now)
         own = self._room.own_health(now)
         if flipped and own is not None:
-            self._room.rumours.add(self.node_id, "jam", messages.pack_jam(own))
+            self._room.rumours.add(self.node_id, "jam", pack_jam(own))
         return self._done(now)
 
     def leave(self, now: float) -> list[Effect]:
@@ -290,7 +300,7 @@ class GossipCore:
 
     def receive(self, payload: bytes, sender: NodeId, source: Endpoint, now: float) -> list[Effect]:
         """One opened datagram. Raises BadDatagram if it cannot be read; nothing has changed then."""
-        datagram = messages.datagram_untrusted(payload)
+        datagram = datagram_untrusted(payload)
         self._enter(now)
         if sender == self.node_id:
             return self._done(now)
@@ -374,7 +384,7 @@ class GossipCore:
             return
         self._room.effects.append(Changed())
         if record.health.jammed != jammed:
-            packed = messages.pack_jam(messages.head(record.node_id, jam.record.age_s) + record.health_body)
+            packed = pack_jam(health_head(record.node_id, jam.record.age_s) + record.health_body)
             self._room.rumours.add(record.node_id, "jam", packed)
 
     def _via(self, *endpoints: Endpoint) -> str:

@@ -1,4 +1,4 @@
-"""Gossip dissemination: push-pull anti-entropy, advert requests and rumour rounds. Formats are in `messages.py`."""
+"""Gossip dissemination: push-pull anti-entropy, advert requests and rumour rounds. Formats are in `messages/`."""
 
 from __future__ import annotations
 
@@ -10,20 +10,19 @@ from typing import Final
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import messages
 from meshd.gossip.member import Rank, Record
 from meshd.gossip.membership import MemberTable
-from meshd.gossip.messages import (
-    PAYLOAD_BYTES,
-    Accusation,
+from meshd.gossip.messages.adverts import advert_untrusted
+from meshd.gossip.messages.datagrams import Accusation, Kind, SignedAdvert, pack_word
+from meshd.gossip.messages.encoding import PAYLOAD_BYTES
+from meshd.gossip.messages.push_pull import (
     DigestEntry,
     ExchangeMessage,
     ExchangeStep,
-    Kind,
-    SignedAdvert,
-    Verify,
-    pack_word,
+    encode_exchange,
+    exchange_untrusted,
 )
+from meshd.gossip.messages.statements import HASH_BYTES, Statement, Verify, short_hash, statement_untrusted
 from meshd.gossip.refutation import LocalAdvert
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import WIRE, Advert, Endpoint, NodeId
@@ -53,7 +52,7 @@ class PushPull:
         if record is not None:
             record.doubted = False
             return record
-        said, body, signature = messages.read_untrusted(word.statement)
+        said, body, signature = statement_untrusted(word.statement)
         if said.node_id != self._room.node_id:
             return None
         elsewhere = self._elsewhere_untrusted(word, said)
@@ -64,12 +63,12 @@ class PushPull:
                 self._local.outrank(said.epoch, said.incarnation, now)
         return None
 
-    def _elsewhere_untrusted(self, word: SignedAdvert, said: messages.Statement) -> tuple[Endpoint, ...]:
+    def _elsewhere_untrusted(self, word: SignedAdvert, said: Statement) -> tuple[Endpoint, ...]:
         """Return the foreign addresses of another run with our key; () without its advert."""
-        if word.advert is None or messages.short_hash(word.advert) != said.advert_hash:
+        if word.advert is None or short_hash(word.advert) != said.advert_hash:
             return ()
         try:
-            advert = messages.advert_untrusted(word.advert, said.node_id, said.epoch, said.incarnation)
+            advert = advert_untrusted(word.advert, said.node_id, said.epoch, said.incarnation)
         except BadDatagram:
             return ()
         return tuple(endpoint for endpoint in advert.addresses if endpoint not in self._local.advert.addresses)
@@ -77,13 +76,11 @@ class PushPull:
     # --- the side that calls
 
     def begin(self) -> bytes:
-        return messages.encode_exchange(
-            ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint())
-        )
+        return encode_exchange(ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint()))
 
     def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
         """Return the next message; None at the end."""
-        message = messages.exchange_untrusted(data, peer)
+        message = exchange_untrusted(data, peer)
         self._take(message, now)
         if message.step is not ExchangeStep.ENTRIES:
             return None
@@ -94,23 +91,23 @@ class PushPull:
         ours = dict(self._versions())
         news = [n for n, v in ours.items() if v > theirs.get(n, (-1, -1))]
         wants = [n for n, v in theirs.items() if v > self._version(n) and n != self._room.node_id]
-        return messages.encode_exchange(
+        return encode_exchange(
             ExchangeMessage(ExchangeStep.NEWS, self._words(news), accusations=self._suspicions(), wants=tuple(wants))
         )
 
     # --- the side that answers
 
     def serve_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes:
-        message = messages.exchange_untrusted(data, peer)
+        message = exchange_untrusted(data, peer)
         self._take(message, now)
         if message.step is ExchangeStep.NEWS:
-            return messages.encode_exchange(ExchangeMessage(ExchangeStep.NEWS, self._words(message.wants)))
+            return encode_exchange(ExchangeMessage(ExchangeStep.NEWS, self._words(message.wants)))
         if message.step is not ExchangeStep.SUM:
             raise BadDatagram(f"a push-pull does not begin with {message.step.name}")
         if message.fingerprint == self._fingerprint():
-            return messages.encode_exchange(ExchangeMessage(ExchangeStep.SAME))
+            return encode_exchange(ExchangeMessage(ExchangeStep.SAME))
         entries = tuple(DigestEntry(node, version) for node, version in self._versions())
-        return messages.encode_exchange(
+        return encode_exchange(
             ExchangeMessage(ExchangeStep.ENTRIES, (self._own_word(),), entries=entries, accusations=self._suspicions())
         )
 
@@ -138,7 +135,7 @@ class PushPull:
         for record in self._room.records.values():
             if record.live and record.belief.statement is not None and not (record.wants_advert or record.doubted):
                 total ^= int.from_bytes(record.belief.statement.digest, "big")
-        return total.to_bytes(messages.HASH_BYTES, "big")
+        return total.to_bytes(HASH_BYTES, "big")
 
     def _versions(self) -> list[tuple[NodeId, tuple[int, int]]]:
         """Return the statement versions we can offer: ours, and those of live or left members that are not doubted."""

@@ -24,7 +24,7 @@ from typing import Final
 
 from meshd.directory import allowance_s
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages import Accusation, Datagram, Kind, SignedAdvert, pack_accusation
+from meshd.gossip.messages.datagrams import Accusation, Datagram, Kind, SignedAdvert, pack_accusation
 from meshd.gossip.state import Check, GossipState
 from meshd.vocabulary import Endpoint, NodeId
 

@@ -13,8 +13,10 @@ from typing import Final
 
 from meshd.directory import Member, allowance_s
 from meshd.errors import BadDatagram
-from meshd.gossip import messages
-from meshd.gossip.messages import MAX_JUMP, Accusation, Statement, short_hash
+from meshd.gossip.messages.adverts import advert_untrusted
+from meshd.gossip.messages.datagrams import Accusation
+from meshd.gossip.messages.encoding import MAX_JUMP
+from meshd.gossip.messages.statements import Statement, short_hash
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import WIRE, Advert, Endpoint, Health, NodeId, NodeStatus, understands
 
@@ -236,7 +238,7 @@ class Record:
         if statement is None or short_hash(blob) != statement.advert_hash:
             return False
         try:
-            advert = messages.advert_untrusted(blob, self.node_id, statement.epoch, statement.incarnation)
+            advert = advert_untrusted(blob, self.node_id, statement.epoch, statement.incarnation)
         except BadDatagram:
             return False
         self.advert, self.blob = advert, blob

@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import Final
 
 from meshd.errors import BadDatagram
-from meshd.gossip import member, messages
-from meshd.gossip import messages as statements
+from meshd.gossip import member
 from meshd.gossip.member import Belief, Rank, Record, can_have_said, from_accusation, from_statement, merge
-from meshd.gossip.messages import Accusation, SignedAdvert, Statement, Verify
+from meshd.gossip.messages.datagrams import Accusation, SignedAdvert, pack_accusation, pack_word
+from meshd.gossip.messages.statements import Statement, Verify, statement_untrusted
 from meshd.gossip.state import Changed, Event, GossipState
 from meshd.vocabulary import NodeId
 
@@ -49,7 +49,7 @@ class MemberTable:
         record = self._newest.get(word.statement)
         if record is not None and (word.advert is None or not record.wants_advert):
             return record
-        said, body, signature = statements.read_untrusted(word.statement)
+        said, body, signature = statement_untrusted(word.statement)
         if said.node_id == self._room.node_id:
             return None  # our own id: not a peer
         record = self._room.records.get(said.node_id)
@@ -90,13 +90,13 @@ class MemberTable:
         if blob is not None and not record.take_blob(blob):
             word = SignedAdvert(word.statement)
         self._room.rumours.drop(record.node_id)
-        self._room.rumours.add(record.node_id, "word", messages.pack_word(word))
+        self._room.rumours.add(record.node_id, "word", pack_word(word))
 
     def _take_advert(self, record: Record, blob: bytes) -> None:
         if record.take_blob(blob):
             assert record.belief.statement is not None  # noqa: S101 - take_blob compares with it
             word = SignedAdvert(record.belief.statement.encoded, blob)
-            self._room.rumours.add(record.node_id, "word", messages.pack_word(word))
+            self._room.rumours.add(record.node_id, "word", pack_word(word))
             self._announce(record)
 
     # --- accusations
@@ -149,10 +149,10 @@ class MemberTable:
             return
         if accusation.dead and after.rank is Rank.DEAD and before.standing != after.standing:
             room.rumours.drop(record.node_id)
-            room.rumours.add(record.node_id, "dead", messages.pack_accusation(accusation))
+            room.rumours.add(record.node_id, "dead", pack_accusation(accusation))
         elif after.rank is Rank.SUSPECT and len(after.accusers) <= room.settings.confirmations + 1:
             room.rumours.drop(record.node_id, "word")
-            room.rumours.add(record.node_id, accusation.accuser, messages.pack_accusation(accusation))
+            room.rumours.add(record.node_id, accusation.accuser, pack_accusation(accusation))
 
     # --- beacons
 

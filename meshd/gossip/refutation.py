@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from meshd.gossip import messages
 from meshd.gossip.member import Rank, Record, can_have_said
-from meshd.gossip.messages import Accusation, Kind, Sign, pack_accusation, short_hash
+from meshd.gossip.messages.adverts import encode_advert
+from meshd.gossip.messages.datagrams import Accusation, Kind, pack_accusation
+from meshd.gossip.messages.statements import Sign, short_hash, sign_statement
 from meshd.gossip.state import Changed, Event, Exchange, GossipState
 from meshd.vocabulary import Advert, Endpoint
 
@@ -88,10 +89,10 @@ class LocalAdvert:
 
     def _state(self, now: float) -> None:
         room, advert = self._room, self.advert
-        blob = messages.encode_advert(advert)
+        blob = encode_advert(advert)
         news = blob != room.blob
         room.blob = blob
-        room.statement = messages.make(
+        room.statement = sign_statement(
             advert.node_id, advert.epoch, advert.incarnation, short_hash(blob), left=self.left, sign=self._sign
         )
         self._advertised_at = now

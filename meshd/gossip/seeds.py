@@ -13,7 +13,7 @@ from typing import Final
 
 from meshd.directory import Member
 from meshd.gossip.member import Rank
-from meshd.gossip.messages import Kind
+from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.refutation import Refutation
 from meshd.gossip.state import Exchange, GossipState
 from meshd.identity.state_folder import write_whole

@@ -33,7 +33,7 @@ from meshd.gossip.beacons.messages import Beacon
 from meshd.gossip.beacons.service import BeaconService
 from meshd.gossip.channels import DiscoveryChannel
 from meshd.gossip.core import GossipCore
-from meshd.gossip.messages import EXCHANGE_BYTES
+from meshd.gossip.messages.encoding import EXCHANGE_BYTES
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.gossip.transport import UdpSocket, UdpTransport

@@ -14,7 +14,7 @@ from heapq import nsmallest
 from typing import Final
 
 from meshd.gossip.member import Record
-from meshd.gossip.messages import Kind
+from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint, NodeId
 

@@ -15,9 +15,11 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, Generic, TypeVar
 
-from meshd.gossip import messages
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages import HEALTH_BYTES, PAYLOAD_BYTES, Kind, SignedAdvert, Statement
+from meshd.gossip.messages.datagrams import Kind, SignedAdvert, assemble, pack_word
+from meshd.gossip.messages.encoding import PAYLOAD_BYTES
+from meshd.gossip.messages.health import HEALTH_BYTES, HealthRecord, health_body, health_head, id_prefix
+from meshd.gossip.messages.statements import Statement
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import Endpoint, Health, NodeId
 
@@ -357,14 +359,14 @@ class GossipState:
         """Add a new member."""
         self.records[record.node_id] = record
         self.ring.add(record.node_id)
-        prefix = messages.who(record.node_id)
+        prefix = id_prefix(record.node_id)
         self._whose[prefix] = None if prefix in self._whose else record.node_id
 
     def forget(self, node_id: NodeId) -> None:
         """A tombstone ran out."""
         self.records.pop(node_id, None)
         self._fresh.pop(node_id, None)
-        self._whose.pop(messages.who(node_id), None)
+        self._whose.pop(id_prefix(node_id), None)
         self.rumours.drop(node_id)
 
     def talkable(self) -> list[Record]:
@@ -386,20 +388,20 @@ class GossipState:
     # --- health
 
     def set_health(self, health: Health, now: float) -> None:
-        self._health = (messages.body(health), now)
+        self._health = (health_body(health), now)
 
     def own_health(self, now: float) -> bytes | None:
         """Our record, packed."""
         if self._health is None:
             return None
-        return messages.head(self.node_id, now - self._health[1]) + self._health[0]
+        return health_head(self.node_id, now - self._health[1]) + self._health[0]
 
     def jammed(self, who: bytes) -> bool:
         """Whether that member is jammed, as far as we know."""
         node_id = self._whose.get(who)
         return node_id is not None and self.records[node_id].health.jammed
 
-    def heard_health(self, record: messages.HealthRecord, now: float) -> Record | None:
+    def heard_health(self, record: HealthRecord, now: float) -> Record | None:
         """Store a health record if it is newer, and then return its member."""
         node_id = self._whose.get(record.who)
         member = self.records.get(node_id) if node_id is not None else None
@@ -409,7 +411,7 @@ class GossipState:
         if member.health_at is not None and sampled_at <= member.health_at:
             return None
         member.health, member.health_at = record.health, sampled_at
-        member.health_body = messages.body(record.health)
+        member.health_body = health_body(record.health)
         self._fresh[member.node_id] = None
         self._fresh.move_to_end(member.node_id)
         return member
@@ -423,7 +425,7 @@ class GossipState:
             if node_id == but or not record.live or record.health_at is None:
                 continue
             if now - record.health_at <= self.settings.health_max_age_s:
-                chosen.append(messages.head(node_id, now - record.health_at) + record.health_body)
+                chosen.append(health_head(node_id, now - record.health_at) + record.health_body)
         return chosen
 
     # --- sending
@@ -431,7 +433,7 @@ class GossipState:
     def own_word(self, *, advert: bool) -> bytes:
         """Our newest statement as a rumour."""
         assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
-        return messages.pack_word(SignedAdvert(self.statement.encoded, self.blob if advert else None))
+        return pack_word(SignedAdvert(self.statement.encoded, self.blob if advert else None))
 
     def send(
         self,
@@ -460,7 +462,7 @@ class GossipState:
         health: list[bytes] = []
         if kind in (Kind.PING, Kind.ACK, Kind.BEAT) and (own := self.own_health(now)) is not None:
             health = [own, *self._others_health(min(others, (room - HEALTH_BYTES) // HEALTH_BYTES), now, receiver)]
-        payload = messages.assemble(
+        payload = assemble(
             kind,
             seq=seq,
             digest=self.statement.digest,

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from meshd.gossip.member import Rank, Record
-from meshd.gossip.messages import Datagram, Kind
+from meshd.gossip.messages.datagrams import Datagram, Kind
 from meshd.gossip.state import GossipState
 from meshd.vocabulary import Endpoint, NodeId
 

@@ -20,15 +20,7 @@ from meshd.errors import MeshdError
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
-from meshd.links.codec import (
-    Amount,
-    Count,
-    Finite,
-    Packed,
-    Position,
-    Size,
-    TokenId,
-)
+from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token

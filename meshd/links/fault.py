@@ -23,10 +23,7 @@ from meshd.errors import (
     StreamCancelled,
     WrongPeer,
 )
-from meshd.links.codec import (
-    Count,
-    convert_untrusted,
-)
+from meshd.links.codec import Count, convert_untrusted
 from meshd.links.frame import MAX_ARRAY, Err
 from meshd.vocabulary import LayerRange
 

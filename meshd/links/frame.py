@@ -18,10 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import Struct, field, structs
 
 from meshd.errors import BadFrame
-from meshd.links.codec import (
-    pack,
-    unpack_untrusted,
-)
+from meshd.links.codec import pack, unpack_untrusted
 from meshd.links.interface import Message
 
 if TYPE_CHECKING:

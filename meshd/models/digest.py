@@ -21,14 +21,7 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untru
 from meshd.models.files import Progress, unless_rotten
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.embedder import embedder_in
-from meshd.models.manifest import (
-    Manifest,
-    TensorRecord,
-    config_sha256,
-    digest_of,
-    read_manifest,
-    tokenizer_sha256,
-)
+from meshd.models.manifest import Manifest, TensorRecord, config_sha256, digest_of, read_manifest, tokenizer_sha256
 from meshd.models.spec import kv_values, open_folder, read_spec
 
 _CHUNK_BYTES: Final = 1 << 20

@@ -24,7 +24,7 @@ from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Directory, Roster
 from meshd.election.service import GAVE_MEMORY_BACK
 from meshd.eventlog import EventLog
-from meshd.gossip.messages import offers_that_fit
+from meshd.gossip.messages.adverts import offers_that_fit
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts

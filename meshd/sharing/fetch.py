@@ -34,12 +34,7 @@ from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, compan
 from meshd.models.sidecars import Sidecar
 from meshd.models.spec import dissect
 from meshd.models.store import LocalModel, ModelStore, StoredModel, second_name
-from meshd.sharing.messages import (
-    FilePiece,
-    FileRequest,
-    ManifestRequest,
-    ShareOffer,
-)
+from meshd.sharing.messages import FilePiece, FileRequest, ManifestRequest, ShareOffer
 from meshd.sharing.transfer import PeerSource, Transfer, stalled
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 

@@ -12,13 +12,7 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, field, structs
 
 from meshd.errors import BadFrame
-from meshd.links.codec import (
-    Count,
-    Digest,
-    Payload,
-    Size,
-    convert_untrusted,
-)
+from meshd.links.codec import Count, Digest, Payload, Size, convert_untrusted
 from meshd.models.checkpoint import NAME_CAP
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name

@@ -26,14 +26,7 @@ from meshd.models.manifest import MANIFEST_FILE, format_of
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.sidecars import SIDECARS, sidecars_of
 from meshd.models.store import ModelStore, StoredModel
-from meshd.sharing.messages import (
-    PIECE_BYTES,
-    FilePiece,
-    FileRequest,
-    ManifestRequest,
-    PartsRequest,
-    ShareOffer,
-)
+from meshd.sharing.messages import PIECE_BYTES, FilePiece, FileRequest, ManifestRequest, PartsRequest, ShareOffer
 from meshd.vocabulary import LayerRange, NodeId
 
 STREAMS: Final = 4

@@ -27,11 +27,7 @@ from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateErro
 from meshd.links.interface import Links, Stream
 from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
-from meshd.sharing.messages import (
-    PART_TENSORS_CAP,
-    FilePiece,
-    PartsRequest,
-)
+from meshd.sharing.messages import PART_TENSORS_CAP, FilePiece, PartsRequest
 from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB

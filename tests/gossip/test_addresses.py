@@ -11,8 +11,9 @@ import pytest
 
 from meshd.directory import Member
 from meshd.errors import BadDatagram
-from meshd.gossip import addresses, messages, seeds
+from meshd.gossip import addresses, seeds
 from meshd.gossip.addresses import Interface, advertised, interfaces
+from meshd.gossip.messages.adverts import advert_untrusted
 from meshd.gossip.transport import UdpTransport
 from meshd.vocabulary import Endpoint, NodeStatus
 from tests.gossip.world import ADVERT, OTHER
@@ -156,14 +157,14 @@ def test_what_is_no_host_is_refused_wherever_it_comes_from(host: str) -> None:
     with pytest.raises(ValueError, match="is not HOST:PORT"):
         Endpoint.parse(f"[{host}]:8091" if ":" in host else f"{host}:8091")
     with pytest.raises(BadDatagram, match="is not a host"):
-        messages.advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1)
+        advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1)
 
 
 @pytest.mark.parametrize("host", ["mini-3.lan", "1.2.3.4", "fe80::1%eth0", "2001:db8::7"])
 def test_what_is_a_host_is_read(host: str) -> None:
     told = Endpoint(host, 8091)
     assert Endpoint.parse(str(told)) == told
-    assert messages.advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1).addresses == (told,)
+    assert advert_untrusted(msgpack.packb({"n": "x", "a": [[host, 8091]]}), OTHER, 1, 1).addresses == (told,)
 
 
 def test_no_address_can_end_who_sends_to_it() -> None:

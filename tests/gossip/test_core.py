@@ -9,14 +9,26 @@ import msgpack
 import pytest
 
 from meshd.errors import BadDatagram
-from meshd.gossip import messages
 from meshd.gossip.core import GossipCore
-from meshd.gossip.messages import MAX_COUNT, Accusation, Jam, Kind, SignedAdvert
+from meshd.gossip.messages.datagrams import (
+    Accusation,
+    Datagram,
+    Jam,
+    Kind,
+    SignedAdvert,
+    assemble,
+    datagram_untrusted,
+    pack_accusation,
+    pack_word,
+)
+from meshd.gossip.messages.encoding import MAX_COUNT
+from meshd.gossip.messages.health import id_prefix
+from meshd.gossip.messages.statements import short_hash, sign_statement
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
 from tests.fakes.adverts import advert_with
-from tests.gossip.world import ADVERT, HEALTH, stated
+from tests.gossip.world import ADVERT, HEALTH, encode_health, stated
 from tests.sim.gossip_net import endpoint, fake_sign, fake_verify, node_id
 
 SETTINGS = GossipSettings()
@@ -33,23 +45,21 @@ def core(i: int = 0, now: float = 0.0, settings: GossipSettings = SETTINGS) -> G
 def word(i: int, *, incarnation: int = 0, epoch: int = 1) -> bytes:
     """A datagram of node ``i`` that says who it is."""
     said, blob = stated(replace(advert(i), incarnation=incarnation, epoch=epoch))
-    return messages.assemble(
-        Kind.NEWS, seq=0, digest=said.digest, rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))]
-    )
+    return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_word(SignedAdvert(said.encoded, blob))])
 
 
 def accusing(accuser: int, subject: int, *, incarnation: int = 0, dead: bool = False) -> bytes:
     said, _ = stated(advert(accuser))
-    rumour = messages.pack_accusation(Accusation(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
-    return messages.assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[rumour])
+    rumour = pack_accusation(Accusation(node_id(subject), 1, incarnation, node_id(accuser), dead=dead))
+    return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[rumour])
 
 
 def events(effects: list[Effect]) -> list[tuple[str, NodeId]]:
     return [(e.name, e.node) for e in effects if isinstance(e, Event)]
 
 
-def sent(effects: list[Effect]) -> list[tuple[Endpoint, messages.Datagram]]:
-    return [(e.to, messages.datagram_untrusted(e.payload)) for e in effects if isinstance(e, SendDatagram)]
+def sent(effects: list[Effect]) -> list[tuple[Endpoint, Datagram]]:
+    return [(e.to, datagram_untrusted(e.payload)) for e in effects if isinstance(e, SendDatagram)]
 
 
 def met(*others: int) -> GossipCore:
@@ -91,7 +101,7 @@ def test_a_member_that_cannot_be_read_any_more_dies_of_silence() -> None:
 def test_a_stranger_is_asked_who_it_is_and_then_known() -> None:
     c = core()
     said, _ = stated(advert(1))
-    ping = messages.assemble(Kind.PING, seq=5, digest=said.digest)
+    ping = assemble(Kind.PING, seq=5, digest=said.digest)
     answers = sent(c.receive(ping, node_id(1), endpoint(1), 0.1))
     assert (endpoint(1), Kind.PULL) in [(to, d.kind) for to, d in answers]
     ack = next(d for _, d in answers if d.kind is Kind.ACK)
@@ -108,11 +118,11 @@ def test_a_stranger_is_asked_who_it_is_and_then_known() -> None:
 def test_relayed_facts_never_count_as_hearing() -> None:
     c = met(1)
     said, blob = stated(advert(2))
-    relayed = messages.assemble(
+    relayed = assemble(
         Kind.NEWS,
         seq=0,
         digest=stated(advert(1))[0].digest,
-        rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))],
+        rumours=[pack_word(SignedAdvert(said.encoded, blob))],
     )
     c.receive(relayed, node_id(1), endpoint(1), 1.0)
     member = next(m for m in c.members(9.0) if m.node_id == node_id(2))
@@ -126,8 +136,8 @@ def test_a_forged_statement_changes_nothing_and_the_rest_is_read() -> None:
     real, blob = stated(replace(advert(2), epoch=9))
     forged = real.encoded[:-1] + bytes([real.encoded[-1] ^ 1])
     good, good_blob = stated(advert(3))
-    both = [messages.pack_word(SignedAdvert(forged, blob)), messages.pack_word(SignedAdvert(good.encoded, good_blob))]
-    datagram = messages.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=both)
+    both = [pack_word(SignedAdvert(forged, blob)), pack_word(SignedAdvert(good.encoded, good_blob))]
+    datagram = assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=both)
     c.receive(datagram, node_id(1), endpoint(1), 0.2)
     assert {m.advert.name for m in c.members(0.2)} == {"n0", "n1", "n3"}
     assert c.forged == 1
@@ -160,7 +170,7 @@ def test_suspect_then_dead_then_back_with_a_higher_incarnation() -> None:
 def test_whoever_we_think_dead_is_told_at_once_when_it_speaks() -> None:
     c = met(1, 2, 3)
     c.receive(accusing(1, 2, dead=True), node_id(1), endpoint(1), 2.0)
-    ping = messages.assemble(Kind.PING, seq=9, digest=stated(advert(2))[0].digest)
+    ping = assemble(Kind.PING, seq=9, digest=stated(advert(2))[0].digest)
     told = [r for to, d in sent(c.receive(ping, node_id(2), endpoint(2), 3.0)) if to == endpoint(2) for r in d.rumours]
     assert Accusation(node_id(2), 1, 0, node_id(0), dead=True) in told
 
@@ -206,9 +216,7 @@ def test_a_higher_epoch_replaces_the_run_at_once_and_its_address_with_it() -> No
     c = met(1, 2)
     moved = replace(advert(1), epoch=2, addresses=(endpoint(1, 7),))
     said, blob = stated(moved)
-    news = messages.assemble(
-        Kind.NEWS, seq=0, digest=said.digest, rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))]
-    )
+    news = assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_word(SignedAdvert(said.encoded, blob))])
     assert events(c.receive(news, node_id(1), endpoint(1, 7), 1.0)) == [("join", node_id(1))]
     assert c.addresses_of(node_id(1)) == (endpoint(1, 7),)
     c.receive(word(1), node_id(1), endpoint(1), 1.1)  # a late packet of the old run
@@ -232,9 +240,7 @@ def relayed(said: Advert) -> bytes:
     """Node 1 passes on what ``said`` is the advert of."""
     word, blob = stated(said)
     about = stated(advert(1))[0]
-    return messages.assemble(
-        Kind.NEWS, seq=0, digest=about.digest, rumours=[messages.pack_word(SignedAdvert(word.encoded, blob))]
-    )
+    return assemble(Kind.NEWS, seq=0, digest=about.digest, rumours=[pack_word(SignedAdvert(word.encoded, blob))])
 
 
 @pytest.mark.parametrize(("epoch", "ours"), [(0, (1, 0)), (1, (1, 5)), (7, (7, 5))])
@@ -250,8 +256,8 @@ def test_another_run_with_our_key_is_looked_for_where_it_says_it_is(epoch: int, 
 
 def test_an_accusation_of_a_later_run_with_our_key_is_answered_by_asking_for_its_word() -> None:
     c = met(1)
-    packed = messages.pack_accusation(Accusation(node_id(0), 9, 3, node_id(1)))
-    accused = messages.assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[packed])
+    packed = pack_accusation(Accusation(node_id(0), 9, 3, node_id(1)))
+    accused = assemble(Kind.NEWS, seq=0, digest=stated(advert(1))[0].digest, rumours=[packed])
     effects = c.receive(accused, node_id(1), endpoint(1), 1.0)
     assert (endpoint(1), (node_id(0),)) in [(to, tuple(d.wants)) for to, d in sent(effects) if d.kind is Kind.PULL]
     assert events(effects) == []
@@ -261,8 +267,8 @@ def test_a_second_device_with_a_members_key_hears_of_the_first_and_both_are_show
     c = met(1)
     ((to, told),) = sent(c.doubled(node_id(1), endpoint(66), 1.0))
     assert to == endpoint(66)
-    messages, blob = stated(advert(1))
-    assert SignedAdvert(messages.encoded, blob) in told.rumours
+    statement, blob = stated(advert(1))
+    assert SignedAdvert(statement.encoded, blob) in told.rumours
     assert conflicts(c.doubled(node_id(1), endpoint(66), 1.5)) == []
     effects = c.doubled(node_id(1), endpoint(66), 2.5)
     assert conflicts(effects) == [[str(endpoint(1)), str(endpoint(66))]]
@@ -357,9 +363,7 @@ def test_a_jam_that_comes_back_is_not_told_again() -> None:
         while effects:
             source, effect = effects.pop()
             if isinstance(effect, SendDatagram):
-                told += [
-                    now for rumour in messages.datagram_untrusted(effect.payload).rumours if isinstance(rumour, Jam)
-                ]
+                told += [now for rumour in datagram_untrusted(effect.payload).rumours if isinstance(rumour, Jam)]
                 sender = cores[source].node_id
                 answers = cores[effect.to].receive(effect.payload, sender, source, now)
                 effects += [(effect.to, answer) for answer in answers]
@@ -372,13 +376,13 @@ def test_health_of_others_is_passed_on_with_its_age() -> None:
     while c.deadline() < 1.0:
         c.tick(c.deadline())
     said = stated(advert(1))[0]
-    record = messages.encode_health(node_id(1), HEALTH, 0.0)
-    c.receive(messages.assemble(Kind.NEWS, seq=0, digest=said.digest, health=[record]), node_id(1), endpoint(1), 1.0)
+    record = encode_health(node_id(1), HEALTH, 0.0)
+    c.receive(assemble(Kind.NEWS, seq=0, digest=said.digest, health=[record]), node_id(1), endpoint(1), 1.0)
     c.set_health(Health(), 1.0)
     passed = []
     while c.deadline() < 3.0:
         now = c.deadline()
-        passed += [(now, h) for _, d in sent(c.tick(now)) for h in d.health if h.who == messages.who(node_id(1))]
+        passed += [(now, h) for _, d in sent(c.tick(now)) for h in d.health if h.who == id_prefix(node_id(1))]
     assert passed
     assert all(h.health == HEALTH for _, h in passed)
     assert all(now - 1.0 <= h.age_s + 1e-6 <= now - 0.89 for now, h in passed)
@@ -504,10 +508,8 @@ def test_a_statement_counts_though_its_advert_cannot_be_read() -> None:
     """What its owner signed must not be believed by halves: one that left leaves the ring, and is forgotten in the end."""
     c = met(1, 2)
     blob = msgpack.packb({"n": "no name"})
-    gone = messages.make(node_id(1), 1, 1, messages.short_hash(blob), left=True, sign=fake_sign(node_id(1)))
-    news = messages.assemble(
-        Kind.NEWS, seq=0, digest=gone.digest, rumours=[messages.pack_word(SignedAdvert(gone.encoded, blob))]
-    )
+    gone = sign_statement(node_id(1), 1, 1, short_hash(blob), left=True, sign=fake_sign(node_id(1)))
+    news = assemble(Kind.NEWS, seq=0, digest=gone.digest, rumours=[pack_word(SignedAdvert(gone.encoded, blob))])
     assert events(c.receive(news, node_id(1), endpoint(1), 1.0)) == [("left", node_id(1))]
     assert events(c.receive(news, node_id(1), endpoint(1), 1.1)) == []
     assert c.state_of(node_id(1)) is NodeStatus.LEFT
@@ -569,8 +571,8 @@ def test_an_address_at_which_a_live_member_answered_is_tried_no_more() -> None:
 
 def test_relaying_does_not_make_old_health_younger():
     for age_s, taken in ((29.0, True), (31.0, False), (1e6, False)):
-        c, health = met(1, 2), [messages.encode_health(node_id(2), HEALTH, age_s)]
-        c.receive(messages.assemble(Kind.NEWS, seq=0, digest=b"", health=health), node_id(1), endpoint(1), 0.2)
+        c, health = met(1, 2), [encode_health(node_id(2), HEALTH, age_s)]
+        c.receive(assemble(Kind.NEWS, seq=0, digest=b"", health=health), node_id(1), endpoint(1), 0.2)
         assert (c.members(0.2)[2].health == HEALTH) is taken
 
 
@@ -582,7 +584,7 @@ def test_two_nacks_of_one_helper_do_not_stand_for_a_silent_one(answering, score)
         asked = [(to, d) for to, d in sent(c.tick(now)) if d.kind is Kind.PING_REQ]
     for to, request in (asked[i] for i in answering):
         helper = next(node_id(i) for i in (1, 2, 3) if endpoint(i) == to)
-        c.receive(messages.assemble(Kind.NACK, seq=request.seq, digest=b"", subject=request.subject), helper, to, now)
+        c.receive(assemble(Kind.NACK, seq=request.seq, digest=b"", subject=request.subject), helper, to, now)
     while c.state_of(request.subject) is NodeStatus.ALIVE:
         c.tick(c.deadline())
     assert c._room.awareness.score == score

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.gossip.member import MAX_ACCUSERS, Belief, Rank, from_accusation, merge
-from meshd.gossip.messages import Accusation
+from meshd.gossip.messages.datagrams import Accusation
 from tests.gossip.world import ADVERT, OTHER, beliefs, node, stated
 
 

@@ -14,19 +14,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import BadDatagram
-from meshd.gossip import messages
-from meshd.gossip.messages import (
-    PAYLOAD_BYTES,
-    SEAL_BYTES,
+from meshd.gossip.messages.adverts import ADVERT_BYTES, advert_untrusted, encode_advert
+from meshd.gossip.messages.datagrams import (
     Accusation,
     Datagram,
-    DigestEntry,
-    ExchangeMessage,
-    ExchangeStep,
     Jam,
     Kind,
     SignedAdvert,
+    assemble,
+    datagram_untrusted,
+    pack_accusation,
+    pack_jam,
+    pack_word,
 )
+from meshd.gossip.messages.encoding import PAYLOAD_BYTES, SEAL_BYTES
+from meshd.gossip.messages.health import HealthRecord, health_untrusted, id_prefix
+from meshd.gossip.messages.push_pull import DigestEntry, ExchangeMessage, ExchangeStep, exchange_untrusted
+from meshd.gossip.messages.statements import short_hash, sign_statement, statement_untrusted
 from meshd.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
 from meshd.vocabulary import (
     MAX_MODELS,
@@ -40,7 +44,7 @@ from meshd.vocabulary import (
     understands,
 )
 from tests.fakes.adverts import advert_with
-from tests.gossip.world import ADVERT, HEALTH, ME, OTHER, THIRD, adverts, healths, stated
+from tests.gossip.world import ADVERT, HEALTH, ME, OTHER, THIRD, adverts, encode_health, healths, stated
 from tests.sim.gossip_net import fake_sign, fake_verify
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -49,16 +53,16 @@ FIXTURES = Path(__file__).parent / "fixtures"
 def payload() -> bytes:
     """A ping with one of everything."""
     said, blob = stated(ADVERT)
-    record = messages.encode_health(OTHER, HEALTH, 1.5)
-    return messages.assemble(
+    record = encode_health(OTHER, HEALTH, 1.5)
+    return assemble(
         Kind.PING,
         seq=77,
         digest=said.digest,
         rumours=[
-            messages.pack_word(SignedAdvert(said.encoded, blob)),
-            messages.pack_accusation(Accusation(THIRD, 2, 9, ME)),
-            messages.pack_accusation(Accusation(THIRD, 2, 9, OTHER, dead=True)),
-            messages.pack_jam(record),
+            pack_word(SignedAdvert(said.encoded, blob)),
+            pack_accusation(Accusation(THIRD, 2, 9, ME)),
+            pack_accusation(Accusation(THIRD, 2, 9, OTHER, dead=True)),
+            pack_jam(record),
         ],
         health=[record],
         subject=THIRD,
@@ -69,7 +73,7 @@ def payload() -> bytes:
 
 def expected(signed=None) -> Datagram:
     said, blob = signed or stated(ADVERT)
-    record = messages.HealthRecord(messages.who(OTHER), 1.5, HEALTH)
+    record = HealthRecord(id_prefix(OTHER), 1.5, HEALTH)
     return Datagram(
         1,
         Kind.PING,
@@ -89,7 +93,7 @@ def expected(signed=None) -> Datagram:
 
 
 def test_a_datagram_comes_back_as_it_was() -> None:
-    assert messages.datagram_untrusted(payload()) == expected()
+    assert datagram_untrusted(payload()) == expected()
 
 
 def test_the_seal_fits_beside_the_largest_payload() -> None:
@@ -100,17 +104,17 @@ def test_the_seal_fits_beside_the_largest_payload() -> None:
 def test_recorded_frames_of_this_version_are_still_read() -> None:
     """The files were written by the first version; a later one must read them as they are."""
     blob = (FIXTURES / "wire1_advert.bin").read_bytes()
-    said = messages.make(OTHER, 3, 2, messages.short_hash(blob), left=False, sign=fake_sign(OTHER))
-    assert messages.datagram_untrusted((FIXTURES / "wire1_ping.bin").read_bytes()) == expected((said, blob))
+    said = sign_statement(OTHER, 3, 2, short_hash(blob), left=False, sign=fake_sign(OTHER))
+    assert datagram_untrusted((FIXTURES / "wire1_ping.bin").read_bytes()) == expected((said, blob))
     recorded = msgpack.unpackb(blob)
     recorded["c"][4] = []  # a list that no daemon ever filled
-    assert messages.encode_advert(ADVERT) == msgpack.packb(recorded)
+    assert encode_advert(ADVERT) == msgpack.packb(recorded)
     assert (FIXTURES / "wire1_statement.bin").read_bytes() == said.encoded
-    read, body, signature = messages.read_untrusted((FIXTURES / "wire1_statement.bin").read_bytes())
+    read, body, signature = statement_untrusted((FIXTURES / "wire1_statement.bin").read_bytes())
     assert read == said
     assert fake_verify(OTHER, body, signature)
-    assert messages.advert_untrusted((FIXTURES / "wire1_advert.bin").read_bytes(), OTHER, 3, 2) == ADVERT
-    news = messages.exchange_untrusted((FIXTURES / "wire1_exchange.bin").read_bytes(), ME)
+    assert advert_untrusted((FIXTURES / "wire1_advert.bin").read_bytes(), OTHER, 3, 2) == ADVERT
+    news = exchange_untrusted((FIXTURES / "wire1_exchange.bin").read_bytes(), ME)
     assert news == ExchangeMessage(
         ExchangeStep.NEWS,
         (SignedAdvert(said.encoded, blob),),
@@ -127,30 +131,30 @@ def test_a_newer_version_may_add_keys_entries_kinds_and_rumours() -> None:
     m[40] = "something new"
     m[4] = [[*m[4][0], "more"], [99, "an unknown rumour"], *m[4][1:]]
     m[5] = [[*m[5][0], 1, 2, 3]]
-    read = messages.datagram_untrusted(msgpack.packb(m))
+    read = datagram_untrusted(msgpack.packb(m))
     assert replace(read, wire=1) == expected()
-    assert messages.datagram_untrusted(msgpack.packb({0: 2, 1: 60})).kind is Kind.NONE
+    assert datagram_untrusted(msgpack.packb({0: 2, 1: 60})).kind is Kind.NONE
 
 
 def test_missing_keys_have_defaults() -> None:
-    assert messages.datagram_untrusted(msgpack.packb({0: 1})) == Datagram(1, Kind.NONE)
-    advert = messages.advert_untrusted(msgpack.packb({"n": "x"}), OTHER, 1, 0)
+    assert datagram_untrusted(msgpack.packb({0: 1})) == Datagram(1, Kind.NONE)
+    advert = advert_untrusted(msgpack.packb({"n": "x"}), OTHER, 1, 0)
     assert advert == Advert(OTHER, "x", 1, 0, ())
-    record = messages.health_untrusted([messages.who(OTHER), 0])
+    record = health_untrusted([id_prefix(OTHER), 0])
     assert record.health == Health()
 
 
 def test_of_a_version_further_away_only_the_version_is_read() -> None:
-    assert messages.datagram_untrusted(msgpack.packb({0: 7, 1: ["not", "a", "kind"]})) == Datagram(7, Kind.NONE)
+    assert datagram_untrusted(msgpack.packb({0: 7, 1: ["not", "a", "kind"]})) == Datagram(7, Kind.NONE)
     assert [v for v in range(10) if understands(v)] == [0, 1, 2]
 
 
 @settings(max_examples=40)
 @given(adverts)
 def test_an_advert_always_fits_and_loses_only_its_tail(advert: Advert) -> None:
-    blob = messages.encode_advert(advert)
-    assert len(blob) <= messages.ADVERT_BYTES
-    read = messages.advert_untrusted(blob, advert.node_id, advert.epoch, advert.incarnation)
+    blob = encode_advert(advert)
+    assert len(blob) <= ADVERT_BYTES
+    read = advert_untrusted(blob, advert.node_id, advert.epoch, advert.incarnation)
     assert read.addresses == advert.addresses[: len(read.addresses)]
     kept = replace(advert, addresses=read.addresses, http=read.http)
     assert read == kept
@@ -163,29 +167,29 @@ def test_twelve_interfaces_of_both_families_fit_one_datagram() -> None:
     )
     advert = advert_with(ADVERT, addresses=many, name="n" * 64, model="o" * 100 + "/" + "m" * 99)
     said, blob = stated(advert)
-    packed = messages.assemble(
+    packed = assemble(
         Kind.PING,
         seq=1 << 40,
         digest=said.digest,
-        rumours=[messages.pack_word(SignedAdvert(said.encoded, blob))],
+        rumours=[pack_word(SignedAdvert(said.encoded, blob))],
         round_=65535,
     )
     assert len(packed) <= PAYLOAD_BYTES
-    read = messages.advert_untrusted(blob, OTHER, 1, 1)
+    read = advert_untrusted(blob, OTHER, 1, 1)
     assert len(read.addresses) >= 12
 
 
 @given(healths, st.floats(0, 600))
 def test_health_comes_back_and_only_grows_older(health: Health, age_s: float) -> None:
-    packed = messages.encode_health(OTHER, health, age_s)
-    record = messages.health_untrusted(msgpack.unpackb(packed))
+    packed = encode_health(OTHER, health, age_s)
+    record = health_untrusted(msgpack.unpackb(packed))
     assert record.health == health
-    assert record.who == messages.who(OTHER)
+    assert record.who == id_prefix(OTHER)
     assert age_s - 1e-6 <= record.age_s <= age_s + 0.1
 
 
 def test_a_usual_health_record_is_short() -> None:
-    assert len(messages.encode_health(OTHER, HEALTH, 1.5)) <= 46
+    assert len(encode_health(OTHER, HEALTH, 1.5)) <= 46
 
 
 @given(
@@ -203,10 +207,10 @@ def test_a_usual_health_record_is_short() -> None:
 )
 def test_bytes_of_strangers_raise_bad_datagram_only(data: bytes) -> None:
     for read in (
-        messages.datagram_untrusted,
-        lambda d: messages.advert_untrusted(d, OTHER, 1, 1),
-        lambda d: messages.exchange_untrusted(d, OTHER),
-        messages.read_untrusted,
+        datagram_untrusted,
+        lambda d: advert_untrusted(d, OTHER, 1, 1),
+        lambda d: exchange_untrusted(d, OTHER),
+        statement_untrusted,
     ):
         with contextlib.suppress(BadDatagram):
             read(data)
@@ -217,24 +221,24 @@ def test_a_changed_byte_raises_bad_datagram_only(place: int, value: int) -> None
     data = bytearray(payload())
     data[place % len(data)] = value
     with contextlib.suppress(BadDatagram):
-        messages.datagram_untrusted(bytes(data))
+        datagram_untrusted(bytes(data))
 
 
 def test_too_long_and_too_deep_are_refused_before_they_are_read() -> None:
     with pytest.raises(BadDatagram):
-        messages.datagram_untrusted(bytes(PAYLOAD_BYTES + 1))
+        datagram_untrusted(bytes(PAYLOAD_BYTES + 1))
     with pytest.raises(BadDatagram):
-        messages.datagram_untrusted(b"\x91" * 1000 + b"\x00")
+        datagram_untrusted(b"\x91" * 1000 + b"\x00")
     with pytest.raises(BadDatagram):
-        messages.datagram_untrusted(b"\xdf\xff\xff\xff\xff")
+        datagram_untrusted(b"\xdf\xff\xff\xff\xff")
 
 
 def test_further_offers_travel_under_a_key_that_released_nodes_ignore() -> None:
     both = replace(ADVERT, offers=(ADVERT.offer, replace(ADVERT.offer, model="second", digest="ab" * 32)))
-    blob = messages.encode_advert(both)
-    assert messages.advert_untrusted(blob, OTHER, 3, 2) == both
+    blob = encode_advert(both)
+    assert advert_untrusted(blob, OTHER, 3, 2) == both
     known = {key: value for key, value in msgpack.unpackb(blob).items() if key != "o"}
-    assert msgpack.packb(known) == messages.encode_advert(ADVERT)
+    assert msgpack.packb(known) == encode_advert(ADVERT)
 
 
 def _offers(names):
@@ -264,11 +268,11 @@ def test_as_many_loaded_models_as_a_node_may_serve_fit_its_advert() -> None:
         "smollm2-135m",
     ]
     full = replace(ADVERT, offers=tuple(_offers(names[:MAX_MODELS])), free_bytes=1 << 33)
-    assert messages.advert_untrusted(messages.encode_advert(full), OTHER, 3, 2) == full
+    assert advert_untrusted(encode_advert(full), OTHER, 3, 2) == full
 
 
 @given(st.binary(min_size=1, max_size=200), st.booleans())
 def test_further_offers_that_are_garbage_are_refused_or_empty(data, deflated) -> None:
     more = zlib.compress(data + bytes(100_000), wbits=-15) if deflated else data
     with contextlib.suppress(BadDatagram):
-        assert not messages.advert_untrusted(msgpack.packb({"n": "x", "o": more}), OTHER, 3, 2).offers
+        assert not advert_untrusted(msgpack.packb({"n": "x", "o": more}), OTHER, 3, 2).offers

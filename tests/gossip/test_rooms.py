@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshd.gossip import messages
+from meshd.gossip.messages.adverts import advert_untrusted
 from meshd.gossip.settings import GossipSettings
 from meshd.vocabulary import NodeId, NodeStatus
 from tests.sim.gossip_net import SimNet, endpoint, node_id
@@ -279,7 +279,7 @@ def test_a_room_agrees_after_many_more_scripts(seed: int) -> None:
 
 def thousand(monkeypatch: pytest.MonkeyPatch) -> SimNet:
     """A settled room of 1,000; equal adverts are decoded once, or a million of them would take most of the time."""
-    monkeypatch.setattr(messages, "advert_untrusted", lru_cache(maxsize=4096)(messages.advert_untrusted))
+    monkeypatch.setattr("meshd.gossip.member.advert_untrusted", lru_cache(maxsize=4096)(advert_untrusted))
     net = SimNet(seed=1)
     net.start_settled(1000)
     net.run(3)

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.gossip import messages
 from meshd.gossip.member import Belief, Rank, Record
+from meshd.gossip.messages.encoding import DATAGRAM_BYTES
 from meshd.gossip.settings import GossipSettings
 from tests.sim.gossip_net import VPN, SimNet, Vpn, endpoint, node_id
 
@@ -98,4 +98,4 @@ def test_probes_wait_longer_for_a_member_that_is_very_far():
 
 def test_the_longest_datagram_passes_tailscales_mtu_in_one_piece():
     ipv6_and_udp = 40 + 8
-    assert messages.DATAGRAM_BYTES + ipv6_and_udp <= 1280
+    assert DATAGRAM_BYTES + ipv6_and_udp <= 1280

@@ -6,9 +6,10 @@ import hashlib
 
 from hypothesis import strategies as st
 
-from meshd.gossip import messages
 from meshd.gossip.member import Belief, Rank
-from meshd.gossip.messages import Statement
+from meshd.gossip.messages.adverts import encode_advert
+from meshd.gossip.messages.health import health_body, health_head
+from meshd.gossip.messages.statements import Statement, short_hash, sign_statement
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId, Offer
 from tests.sim.gossip_net import fake_sign, node_id
 
@@ -58,12 +59,12 @@ HEALTH = Health(
 
 def stated(advert: Advert, *, left: bool = False) -> tuple[Statement, bytes]:
     """A signed statement and the blob it names."""
-    blob = messages.encode_advert(advert)
-    made = messages.make(
+    blob = encode_advert(advert)
+    made = sign_statement(
         advert.node_id,
         advert.epoch,
         advert.incarnation,
-        messages.short_hash(blob),
+        short_hash(blob),
         left=left,
         sign=fake_sign(advert.node_id),
     )
@@ -137,10 +138,15 @@ def beliefs(draw: st.DrawFn) -> Belief:
     epoch, incarnation = draw(st.integers(0, 2)), draw(st.integers(0, 2))
     rank = draw(st.sampled_from(Rank))
     if rank in (Rank.ALIVE, Rank.LEFT):
-        said = messages.make(OTHER, epoch, incarnation, b"8 bytes!", left=rank is Rank.LEFT, sign=fake_sign(OTHER))
+        said = sign_statement(OTHER, epoch, incarnation, b"8 bytes!", left=rank is Rank.LEFT, sign=fake_sign(OTHER))
         return Belief(epoch, incarnation, rank, statement=said)
     return Belief(epoch, incarnation, rank, (draw(st.sampled_from([ME, THIRD, node_id(3)])),))
 
 
 def node(i: int) -> NodeId:
     return node_id(i)
+
+
+def encode_health(node_id: NodeId, health: Health, age_s: float) -> bytes:
+    """The record as msgpack bytes, ready to be placed in a datagram."""
+    return health_head(node_id, age_s) + health_body(health)

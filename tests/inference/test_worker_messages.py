@@ -12,9 +12,7 @@ from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, EngineHealth, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.messages import Loaded, WorkerConfig
-from meshd.links.codec import (
-    convert_untrusted,
-)
+from meshd.links.codec import convert_untrusted
 from meshd.links.frame import FrameDecoder, encode, message_frames
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, SessionId

@@ -8,19 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame, Busy, LinkLost, NeedRows
-from meshd.links.frame import (
-    MAX_BODY_BYTES,
-    Cancel,
-    Data,
-    Err,
-    Fin,
-    FrameDecoder,
-    Goaway,
-    Head,
-    Ping,
-    Pong,
-    encode,
-)
+from meshd.links.frame import MAX_BODY_BYTES, Cancel, Data, Err, Fin, FrameDecoder, Goaway, Head, Ping, Pong, encode
 from meshd.links.interface import Message
 from meshd.links.multiplex import (
     MAX_STREAMS,

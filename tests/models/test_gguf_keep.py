@@ -24,9 +24,7 @@ from meshd.models.gguf.writer import write_gguf
 from meshd.models.manifest import MANIFEST_FILE
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore, StoredModel
-from meshd.sharing.messages import (
-    ManifestRequest,
-)
+from meshd.sharing.messages import ManifestRequest
 from meshd.vocabulary import LayerRange, NodeId
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
 from tests.models.verified import verify_shard

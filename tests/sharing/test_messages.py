@@ -11,13 +11,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
-from meshd.sharing.messages import (
-    FilePiece,
-    FileRequest,
-    ManifestRequest,
-    PartsRequest,
-    ShareOffer,
-)
+from meshd.sharing.messages import FilePiece, FileRequest, ManifestRequest, PartsRequest, ShareOffer
 from meshd.vocabulary import LayerRange
 
 OFFER = ShareOffer(

@@ -13,11 +13,7 @@ import trio.testing
 from meshd.links.interface import Message
 from meshd.models.shard import IncomingShard, WantedTensor
 from meshd.sharing import transfer as transfers
-from meshd.sharing.messages import (
-    PIECE_BYTES,
-    FilePiece,
-    PartsRequest,
-)
+from meshd.sharing.messages import PIECE_BYTES, FilePiece, PartsRequest
 from meshd.sharing.transfer import PeerSource, Transfer
 from meshd.vocabulary import NodeId
 

@@ -17,9 +17,10 @@ from functools import cache
 from random import Random
 from typing import Final
 
-from meshd.gossip import messages, seeds
+from meshd.gossip import seeds
 from meshd.gossip.core import GossipCore
-from meshd.gossip.messages import ExchangeMessage, ExchangeStep, SignedAdvert
+from meshd.gossip.messages.datagrams import SignedAdvert
+from meshd.gossip.messages.push_pull import ExchangeMessage, ExchangeStep, encode_exchange, exchange_untrusted
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, Rumours, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus, Offer
@@ -163,9 +164,9 @@ class SimNet:
             self.start(index)
         words: list[SignedAdvert] = []
         for node in self.nodes.values():
-            said = messages.exchange_untrusted(self.core(node.index).exchange_begin(), node_id(node.index))
+            said = exchange_untrusted(self.core(node.index).exchange_begin(), node_id(node.index))
             words += said.words
-        news = messages.encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words)))
+        news = encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words)))
         for node in self.nodes.values():
             core = self.core(node.index)
             core.exchange_serve(node_id(node.index), news, self.local(node))

@@ -16,18 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from meshd.fleet.device import (
-    environments,
-    facts,
-    library,
-    logs,
-    outbox,
-    pip,
-    places,
-    preparing,
-    room,
-    service,
-)
+from meshd.fleet.device import environments, facts, library, logs, outbox, pip, places, preparing, room, service
 from meshd.install import bootstrap, removal
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import must, privilege, read, run, run_script

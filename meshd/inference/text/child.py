@@ -14,15 +14,7 @@ from typing import Final, TypeVar
 
 import trio
 
-from meshd.errors import (
-    BadFrame,
-    Busy,
-    CallerError,
-    ContextLengthExceeded,
-    EngineFailed,
-    GrammarFailed,
-    ModelRefused,
-)
+from meshd.errors import BadFrame, Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.process import Child
 from meshd.inference.text import messages as wire
 from meshd.links.codec import unpack_untrusted

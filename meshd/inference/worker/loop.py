@@ -34,14 +34,7 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import (
-    Choice,
-    Opening,
-    Ran,
-    Restore,
-    Run,
-    most_rows,
-)
+from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
 from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall

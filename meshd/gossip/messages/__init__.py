@@ -1,0 +1,1 @@
+"""Gossip's wire formats, one kind of message in each file. Pure."""

@@ -1,0 +1,271 @@
+"""The wire format of an advert: what a node tells the others about itself.
+
+An advert is a msgpack map with short keys that always fits one datagram. Epoch and incarnation are in the signed statement,
+which names the advert by hash, so a refutation need not repeat it. Unknown keys are ignored; missing ones take defaults.
+Addresses come best first, and those that do not fit are dropped.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import zlib
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct, field, structs, to_builtins
+
+from meshd.errors import BadDatagram
+from meshd.gossip.messages.encoding import Count, Number, PackedId, Short, convert, unpack_capped
+from meshd.links.codec import pack
+from meshd.vocabulary import (
+    MAX_LAYERS,
+    MAX_MODELS,
+    NO_OFFER,
+    Advert,
+    Capability,
+    Endpoint,
+    LayerRange,
+    Loading,
+    NodeId,
+    Offer,
+    Residence,
+    is_host,
+    is_node_name,
+)
+
+ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
+MAX_ADDRESSES: Final = 16
+_MORE_BYTES: Final = 4096  # further offers, inflated
+
+_Word = Annotated[str, Meta(max_length=32)]
+_Label = Annotated[str, Meta(max_length=64)]
+_Text = Annotated[str, Meta(max_length=256)]
+
+
+class _Address(Struct, array_like=True):
+    host: Any  # the bytes of an IP address, or a name
+    port: Short
+
+
+class _Loading(Struct, array_like=True):
+    start: int
+    end: int
+    stage: _Word
+    percent: Number
+
+
+class _Capability(Struct, array_like=True):
+    device: _Word = "cpu"
+    capacity_mb: Count = 0
+    layer_us_1: Count = 0
+    layer_us_64: Count = 0
+    unused: Any = ()  # keeps its place: released nodes read a list here
+
+
+class _Advert(Struct, omit_defaults=True):
+    name: _Label = field(name="n", default="")
+    addresses: list[_Address] | None = field(name="a", default=None)
+    http: _Address | None = field(name="h", default=None)
+    version: _Label = field(name="v", default="")
+    wire: Short = field(name="w", default=0)
+    model: _Text = field(name="m", default="")
+    digest: Any = field(name="d", default="")  # bytes where it is hexadecimal
+    dtype: _Word = field(name="t", default="")
+    arith: _Label = field(name="x", default="")
+    num_layers: Annotated[int, Meta(ge=0, le=MAX_LAYERS)] = field(name="L", default=0)
+    layers: LayerRange | None = field(name="r", default=None)
+    generation: Count = field(name="g", default=0)
+    loading: _Loading | None = field(name="l", default=None)
+    capability: _Capability | None = field(name="c", default=None)
+    entry: bool = field(name="e", default=False)
+    draining: bool = field(name="D", default=False)
+    former: PackedId | None = field(name="f", default=None)
+    more: bytes = field(name="o", default=b"")  # further offers, deflated: they repeat each other's words
+    layout: _Word = field(name="k", default="")
+    guides: bool = field(name="G", default=False)  # capability version 1, as released nodes say and read it
+    capability_version: Short = field(name="V", default=0)
+    residence: Residence | None = field(name="R", default=None)
+    age_s: Number | None = field(name="A", default=None)
+    own_capability: _Capability | None = field(name="C", default=None)
+    own_entry: bool = field(name="E", default=False)
+    private: bool = field(name="P", default=False)
+    kv_tokens: Count = field(name="T", default=0)
+    split_tokens: Count = field(name="S", default=0)
+    projector: _Word = field(name="p", default="")
+    task: _Word = field(name="K", default="")
+    free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
+    site: PackedId | None = field(name="s", default=None)
+
+
+_More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
+
+
+def encode_advert(advert: Advert) -> bytes:
+    """Encode an advert, dropping addresses and then offers from the end until it fits. Raises ValueError if it cannot."""
+    blob = _pack_advert(advert, offers_that_fit(advert))
+    if len(blob) > ADVERT_BYTES:
+        raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address")
+    return blob
+
+
+def offers_that_fit(advert: Advert) -> int:
+    """How many of the advert's offers its peers get to see."""
+    count = len(advert.offers)
+    while count > 1 and len(_pack_advert(advert, count)) > ADVERT_BYTES:
+        count -= 1
+    return count
+
+
+def _pack_advert(advert: Advert, offers: int) -> bytes:
+    addresses = [_pack_endpoint(endpoint) for endpoint in advert.addresses[:MAX_ADDRESSES]]
+    packed = structs.replace(
+        _pack_offer(advert.offer),
+        name=advert.name,
+        addresses=addresses,
+        http=_pack_endpoint(advert.http) if advert.http else None,
+        version=advert.version,
+        wire=advert.wire,
+        capability=_pack_capability(advert.capability),
+        entry=advert.entry,
+        draining=advert.draining,
+        former=bytes.fromhex(advert.former) if advert.former else None,
+        more=_pack_more(advert.offers[1:offers]),
+        free_bytes=advert.free_bytes,
+        site=bytes.fromhex(advert.site) or None,
+    )
+    # As a dict: a struct with this many fields always takes the long map header.
+    while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
+        addresses.pop()
+    return blob
+
+
+def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int) -> Advert:
+    """Decode an advert under the identity that its statement names. Raises BadDatagram."""
+    read = unpack_capped(blob, _Advert, ADVERT_BYTES)
+    if not is_node_name(read.name):
+        raise BadDatagram(f"{read.name!r} is not a node name")
+    return Advert(
+        node_id=node_id,
+        name=read.name,
+        epoch=epoch,
+        incarnation=incarnation,
+        addresses=tuple(_endpoint(address) for address in (read.addresses or ())[:MAX_ADDRESSES]),
+        http=_endpoint(read.http) if read.http else None,
+        version=read.version,
+        wire=read.wire or 1,
+        offers=tuple(offer for offer in map(_offer, (read, *_more_untrusted(read.more))) if offer != NO_OFFER),
+        capability=_capability(read.capability or _Capability()),
+        free_bytes=read.free_bytes,
+        entry=read.entry,
+        draining=read.draining,
+        former=NodeId(read.former.hex()) if read.former else None,
+        site=read.site.hex() if read.site else "",
+    )
+
+
+def _pack_more(offers: Sequence[Offer]) -> bytes:
+    return zlib.compress(pack([_pack_offer(offer) for offer in offers]), wbits=-zlib.MAX_WBITS) if offers else b""
+
+
+def _more_untrusted(deflated: bytes) -> list[_Advert]:
+    if not deflated:
+        return []
+    try:
+        return unpack_capped(zlib.decompressobj(-zlib.MAX_WBITS).decompress(deflated, _MORE_BYTES), _More, _MORE_BYTES)
+    except zlib.error as error:
+        raise BadDatagram(f"further offers: {error}") from None
+
+
+def _pack_capability(can: Capability) -> _Capability:
+    return _Capability(can.device, can.capacity_mb, _micro(can.layer_ms_1), _micro(can.layer_ms_64))
+
+
+def _capability(can: _Capability) -> Capability:
+    return Capability(can.device, can.capacity_mb, can.layer_us_1 / 1000, can.layer_us_64 / 1000)
+
+
+def _pack_offer(offer: Offer) -> _Advert:
+    load = offer.loading
+    return _Advert(
+        model=offer.model,
+        digest=_pack_digest(offer.digest),
+        dtype=offer.dtype,
+        arith=offer.arith,
+        layout=offer.layout,
+        guides=offer.guides,
+        capability_version=offer.capability_version if offer.capability_version > 1 else 0,
+        residence=offer.residence,
+        age_s=offer.age_s,
+        own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
+        own_entry=offer.own_entry,
+        private=offer.private,
+        kv_tokens=offer.kv_tokens,
+        split_tokens=offer.split_tokens,
+        task=offer.task,
+        projector=offer.projector,
+        num_layers=offer.num_layers,
+        layers=offer.layers,
+        generation=offer.generation,
+        loading=_Loading(load.layers.start, load.layers.end, load.stage, round(load.progress * 100)) if load else None,
+    )
+
+
+def _offer(read: _Advert) -> Offer:
+    digest = read.digest.hex() if isinstance(read.digest, bytes) else convert(read.digest, _Text)
+    loading = None
+    if load := read.loading:
+        loading = Loading(
+            convert((load.start, load.end), LayerRange), load.stage, max(0.0, min(1.0, load.percent / 100))
+        )
+    return Offer(
+        read.model,
+        digest,
+        read.dtype,
+        read.arith,
+        read.num_layers,
+        read.layers,
+        read.generation,
+        loading,
+        read.layout,
+        read.capability_version or int(read.guides),
+        read.residence,
+        read.age_s,
+        _capability(read.own_capability) if read.own_capability else None,
+        read.own_entry,
+        private=read.private,
+        kv_tokens=read.kv_tokens,
+        split_tokens=read.split_tokens,
+        task=read.task,
+        projector=read.projector,
+    )
+
+
+def _micro(ms: float) -> int:
+    return max(0, min(0xFFFFFFFF, round(ms * 1000)))
+
+
+def _pack_endpoint(endpoint: Endpoint) -> _Address:
+    try:
+        return _Address(ipaddress.ip_address(endpoint.host).packed, endpoint.port)
+    except ValueError:
+        return _Address(endpoint.host, endpoint.port)
+
+
+def _endpoint(address: _Address) -> Endpoint:
+    host = address.host
+    if isinstance(host, bytes):
+        if len(host) not in (4, 16):
+            raise BadDatagram("an address has 4 or 16 bytes")
+        host = str(ipaddress.ip_address(host))
+    if not is_host(convert(host, _Text)):
+        raise BadDatagram(f"{host!r} is not a host")
+    return Endpoint(host, address.port)
+
+
+def _pack_digest(digest: str) -> str | bytes:
+    """Hex as bytes, half the length; anything else as it is."""
+    try:
+        packed = bytes.fromhex(digest)
+    except ValueError:
+        return digest
+    return packed if packed and packed.hex() == digest else digest

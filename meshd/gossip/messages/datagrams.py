@@ -1,0 +1,221 @@
+"""Probes and the rumours that travel with them.
+
+A datagram is a msgpack map with integer keys, at most `PAYLOAD_BYTES`. The caller seals it.
+
+======  =========  ==========================================================================
+key     in         meaning
+======  =========  ==========================================================================
+0       all        wire version of the sender
+1       all        kind
+2       all        sequence number of the ping it is or answers; 0 = none
+3       all        digest of the sender's newest statement
+4       any        rumours (statements, adverts, accusations, jams)
+5       any        health records: the sender's first, then the freshest it knows of others
+6       relayed    the target of a PING_REQ, RELAYED or NACK (16 bytes)
+7       PULL       ids whose newest statement and advert the sender wants
+8       PING       the round of the ring its sender is in
+======  =========  ==========================================================================
+
+Unknown keys, kinds and rumours are ignored and missing keys have defaults, so versions N and N-1 talk. Of a datagram of a
+version further away only the version is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Struct
+
+from meshd.gossip.messages.adverts import ADVERT_BYTES
+from meshd.gossip.messages.encoding import (
+    PAYLOAD_BYTES,
+    PackedId,
+    Short,
+    array_head,
+    by_field_name,
+    convert,
+    unpack_capped,
+)
+from meshd.gossip.messages.health import HealthRecord, health_untrusted
+from meshd.gossip.messages.statements import HASH_BYTES, STATEMENT_BYTES, PackedVersion
+from meshd.links.codec import pack
+from meshd.vocabulary import WIRE, NodeId, understands
+
+MAX_WANTS: Final = 32
+
+
+class Kind(IntEnum):
+    """What a datagram is for. A reader ignores kinds it does not know."""
+
+    NONE = 0
+    PING = 1
+    ACK = 2
+    PING_REQ = 3  # requests an indirect probe
+    RELAYED = 4  # the target answered the helper
+    NACK = 5  # the target did not answer the helper
+    NEWS = 6  # rumours only
+    PULL = 7
+    BEAT = 8  # a heartbeat that wants no answer (window detector)
+
+
+class Tag(IntEnum):
+    """The first entry of a rumour."""
+
+    STATEMENT = 0
+    SUSPECT = 2
+    DEAD = 3
+    JAM = 4
+
+
+class SignedAdvert(Struct, frozen=True, array_like=True):
+    """A statement (unchecked), with its advert where the sender thought it new."""
+
+    statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
+    advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Accusation:
+    """``accuser`` thinks ``subject`` in that run and incarnation suspect, or dead."""
+
+    subject: NodeId
+    epoch: int
+    incarnation: int
+    accuser: NodeId
+    dead: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Jam:
+    """A health record, sent at once because the node's jammed flag flipped."""
+
+    record: HealthRecord
+
+
+Rumour = SignedAdvert | Accusation | Jam
+
+
+@dataclass(frozen=True, slots=True)
+class Datagram:
+    """A decoded payload. An incompatible ``wire`` version gives ``kind`` NONE."""
+
+    wire: int
+    kind: Kind
+    seq: int = 0
+    digest: bytes = b""
+    rumours: tuple[Rumour, ...] = ()
+    health: tuple[HealthRecord, ...] = ()
+    subject: NodeId | None = None
+    wants: tuple[NodeId, ...] = ()
+    round: int | None = None
+
+
+def pack_word(word: SignedAdvert) -> bytes:
+    """A statement, with its advert if there is one, as a rumour."""
+    body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
+    return pack(body)
+
+
+def pack_accusation(a: Accusation) -> bytes:
+    """An accusation as a rumour."""
+    tag = Tag.DEAD if a.dead else Tag.SUSPECT
+    return pack([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
+
+
+def pack_jam(record: bytes) -> bytes:
+    """A jam rumour around an encoded health record."""
+    return bytes((0x92, Tag.JAM)) + record
+
+
+def assemble(
+    kind: Kind,
+    *,
+    seq: int,
+    digest: bytes,
+    rumours: Sequence[bytes] = (),
+    health: Sequence[bytes] = (),
+    subject: NodeId | None = None,
+    wants: Sequence[NodeId] = (),
+    round_: int | None = None,
+) -> bytes:
+    """Build a payload from packed parts. The caller keeps them below `PAYLOAD_BYTES`."""
+    fields = [b"\x00", pack(WIRE), b"\x01", pack(int(kind)), b"\x02", pack(seq), b"\x03", pack(digest)]
+    if rumours:
+        fields += [b"\x04", array_head(len(rumours)), *rumours]
+    if health:
+        fields += [b"\x05", array_head(len(health)), *health]
+    if subject is not None:
+        fields += [b"\x06", pack(bytes.fromhex(subject))]
+    if wants:
+        fields += [b"\x07", pack([bytes.fromhex(node) for node in wants[:MAX_WANTS]])]
+    if round_ is not None:
+        fields += [b"\x08", pack(round_)]
+    count = 4 + bool(rumours) + bool(health) + (subject is not None) + bool(wants) + (round_ is not None)
+    return bytes((0x80 | count,)) + b"".join(fields)
+
+
+class _Datagram(Struct):
+    """The position of a field is its key."""
+
+    wire: Short
+    kind: Short = 0
+    seq: Annotated[int, Meta(ge=0)] = 0
+    digest: bytes = b""
+    rumours: tuple[Annotated[list[Any], Meta(min_length=1)], ...] = ()
+    health: tuple[list[Any], ...] = ()
+    subject: PackedId | None = None
+    wants: tuple[PackedId, ...] = ()
+    round: Short | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.digest) not in (0, HASH_BYTES):
+            raise ValueError(f"digest: expected {HASH_BYTES} bytes")
+
+
+class _Accusation(PackedVersion):
+    accuser: PackedId
+
+
+class _Jam(Struct, array_like=True):
+    health: list[Any]
+
+
+_KINDS: Final = frozenset(Kind)
+
+
+def datagram_untrusted(data: bytes) -> Datagram:
+    """Decode a payload. Raises BadDatagram."""
+    numbered = unpack_capped(data, dict, PAYLOAD_BYTES)
+    wire = convert(numbered.get(0), Short)
+    if not understands(wire):
+        return Datagram(wire, Kind.NONE)
+    read = convert(by_field_name(numbered, _Datagram), _Datagram)
+    return Datagram(
+        wire,
+        Kind(read.kind) if read.kind in _KINDS else Kind.NONE,
+        read.seq,
+        read.digest,
+        tuple(rumour for rumour in map(_rumour, read.rumours) if rumour is not None),
+        tuple(map(health_untrusted, read.health)),
+        NodeId(read.subject.hex()) if read.subject else None,
+        tuple(NodeId(node.hex()) for node in read.wants[:MAX_WANTS]),
+        read.round,
+    )
+
+
+def _rumour(entries: list[Any]) -> Rumour | None:
+    tag, *rest = entries
+    match tag:
+        case Tag.STATEMENT:
+            return convert(rest, SignedAdvert)
+        case Tag.SUSPECT | Tag.DEAD:
+            read = convert(rest, _Accusation)
+            subject, accuser = NodeId(read.node.hex()), NodeId(read.accuser.hex())
+            return Accusation(subject, read.epoch, read.incarnation, accuser, dead=tag == Tag.DEAD)
+        case Tag.JAM:
+            return Jam(health_untrusted(convert(rest, _Jam).health))
+        case _:
+            return None

@@ -1,0 +1,55 @@
+"""What all gossip messages share: limits, bounded field types, and decoding.
+
+No input causes an allocation beyond these caps. Decoders raise only BadDatagram.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, TypeVar
+
+from msgspec import Meta, Struct
+
+from meshd.errors import BadDatagram, BadFrame
+from meshd.links import codec
+
+DATAGRAM_BYTES: Final = 1200  # below every path MTU in use, IPv6 tunnels included: no fragment ever
+SEAL_BYTES: Final = 80  # room for magic, key id, sender, boot, counter and tag of the sealed datagram
+PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
+EXCHANGE_BYTES: Final = 4 << 20  # one message of a push-pull, over a link
+MAX_COUNT: Final = 1 << 48  # epochs and incarnations
+MAX_JUMP: Final = MAX_COUNT // 2  # an incarnation gets this high only in steps of one
+
+
+Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
+Short = Annotated[int, Meta(ge=0, lt=1 << 16)]
+Number = Annotated[float, Meta(gt=-1e12, lt=1e12)]
+PackedId = Annotated[bytes, Meta(min_length=16, max_length=16)]
+_T = TypeVar("_T")
+
+
+def unpack_capped(data: bytes, shape: type[_T], limit: int) -> _T:
+    """Decode at most ``limit`` bytes of msgpack. Raises BadDatagram."""
+    if len(data) > limit:
+        raise BadDatagram(f"{len(data)} bytes where at most {limit} are allowed")
+    try:
+        return codec.unpack_untrusted(data, shape)
+    except BadFrame as error:
+        raise BadDatagram(error.message) from None
+
+
+def convert(value: object, shape: type[_T]) -> _T:
+    """Check a decoded value against ``shape``. Raises BadDatagram."""
+    try:
+        return codec.convert_untrusted(value, shape)
+    except BadFrame as error:
+        raise BadDatagram(error.message) from None
+
+
+def by_field_name(numbered: dict[int, Any], shape: type[Struct]) -> dict[str, Any]:
+    """A map whose keys are the positions of the fields in ``shape``, by the names of those fields."""
+    return {name: numbered[key] for key, name in enumerate(shape.__struct_fields__) if key in numbered}
+
+
+def array_head(length: int) -> bytes:
+    """The header of a msgpack array, for entries that are packed already."""
+    return bytes((0x90 | length,)) if length < 16 else bytes((0xDC, length >> 8, length & 255))

@@ -1,0 +1,98 @@
+"""The messages of a push-pull exchange, as memberlist calls it.
+
+Anti-entropy over a link, in one or two round trips. The responder keeps no state.
+1. The caller sends SUM: a fingerprint of its live table, and its own statement.
+2. Equal fingerprints end the exchange, at a cost independent of room size. Otherwise the responder sends ENTRIES.
+3. The caller sends NEWS (what the responder lacks, what it wants itself) and gets NEWS back.
+
+Only statements and running suspicions travel, never deaths: after a partition heals, the far side's table lists half the
+room as dead. Each such node gets the accusation after its first packet and refutes it.
+
+Messages are msgpack maps ``{0: step, 1: words, 2: fingerprint, 3: accusations, 4: wants, 5: entries}``; unknown keys are
+ignored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Annotated, Any, Final
+
+from msgspec import Meta, Raw, Struct
+
+from meshd.gossip.messages.datagrams import Accusation, SignedAdvert
+from meshd.gossip.messages.encoding import EXCHANGE_BYTES, PAYLOAD_BYTES, PackedId, by_field_name, unpack_capped
+from meshd.gossip.messages.statements import PackedVersion
+from meshd.links.codec import pack
+from meshd.vocabulary import NodeId
+
+MAX_ENTRIES: Final = 4096
+_RawFields = Annotated[dict[int, Raw], Meta(max_length=32)]
+
+
+class ExchangeStep(IntEnum):
+    """Where an exchange is."""
+
+    SUM = 1
+    SAME = 2
+    ENTRIES = 3
+    NEWS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class DigestEntry:
+    """Which statement of a member the sender has."""
+
+    node_id: NodeId
+    version: tuple[int, int]  # epoch, incarnation
+
+
+@dataclass(frozen=True, slots=True)
+class ExchangeMessage:
+    """One decoded message of an exchange."""
+
+    step: ExchangeStep
+    words: tuple[SignedAdvert, ...] = ()
+    fingerprint: bytes = b""
+    entries: tuple[DigestEntry, ...] = ()
+    accusations: tuple[Accusation, ...] = ()
+    wants: tuple[NodeId, ...] = ()
+
+
+def encode_exchange(message: ExchangeMessage) -> bytes:
+    """The message as it travels; empty parts are left out."""
+    fields: dict[int, Any] = {
+        0: int(message.step),
+        1: [[w.statement, w.advert] for w in message.words],
+        2: message.fingerprint,
+        3: [[bytes.fromhex(a.subject), a.epoch, a.incarnation] for a in message.accusations],
+        4: [bytes.fromhex(node) for node in message.wants],
+        5: [[bytes.fromhex(e.node_id), *e.version] for e in message.entries],
+    }
+    return pack({key: value for key, value in fields.items() if value})
+
+
+class _Exchange(Struct):
+    """The position of a field is its key."""
+
+    step: ExchangeStep
+    words: Annotated[tuple[SignedAdvert, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    fingerprint: Annotated[bytes, Meta(max_length=PAYLOAD_BYTES)] = b""
+    accusations: Annotated[tuple[PackedVersion, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    wants: Annotated[tuple[PackedId, ...], Meta(max_length=MAX_ENTRIES)] = ()
+    entries: Annotated[tuple[PackedVersion, ...], Meta(max_length=MAX_ENTRIES)] = ()
+
+
+def exchange_untrusted(data: bytes, sender: NodeId) -> ExchangeMessage:
+    """Decode a push-pull message; its accusations count as those of ``sender``. Raises BadDatagram."""
+    # Values stay encoded until their bounds are known: megabytes of empty arrays would take sixty times their size.
+    numbered = unpack_capped(data, _RawFields, EXCHANGE_BYTES)
+    read = unpack_capped(pack(by_field_name(numbered, _Exchange)), _Exchange, 2 * EXCHANGE_BYTES)
+    return ExchangeMessage(
+        read.step,
+        read.words,
+        read.fingerprint,
+        tuple(DigestEntry(NodeId(e.node.hex()), (e.epoch, e.incarnation)) for e in read.entries),
+        tuple(Accusation(NodeId(a.node.hex()), a.epoch, a.incarnation, sender) for a in read.accusations),
+        tuple(NodeId(node.hex()) for node in read.wants),
+    )

@@ -1,0 +1,84 @@
+"""Signed statements, by which a node says that it is alive or has left.
+
+A statement is 35 bytes (id, epoch, incarnation, advert hash, left) and a signature. Nothing else marks a member alive
+again, so only the member can do that. Every ping and ack carries its 8-byte ``digest``, which shows whether the receiver is
+up to date. The caller supplies signing and verification.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from meshd.gossip.messages.encoding import Count, PackedId, unpack_capped
+from meshd.links.codec import pack
+from meshd.vocabulary import NodeId
+
+HASH_BYTES: Final = 8
+STATEMENT_BYTES: Final = 220
+
+Sign = Callable[[bytes], bytes]
+Verify = Callable[[NodeId, bytes, bytes], bool]
+
+
+def short_hash(data: bytes) -> bytes:
+    """The 8-byte name of a blob."""
+    return hashlib.sha256(data).digest()[:HASH_BYTES]
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """A signed statement of ``node_id``. ``encoded`` is its wire form, and ``digest`` the hash of that."""
+
+    node_id: NodeId
+    epoch: int
+    incarnation: int
+    advert_hash: bytes
+    left: bool
+    encoded: bytes
+    digest: bytes
+
+    @property
+    def version(self) -> tuple[int, int]:
+        """The ordering key of one node's statements."""
+        return (self.epoch, self.incarnation)
+
+
+def sign_statement(
+    node_id: NodeId, epoch: int, incarnation: int, advert_hash: bytes, *, left: bool, sign: Sign
+) -> Statement:
+    """Sign a new statement of our own."""
+    body: bytes = pack([bytes.fromhex(node_id), epoch, incarnation, advert_hash, left])
+    encoded: bytes = pack([body, sign(body)])
+    return Statement(node_id, epoch, incarnation, advert_hash, left, encoded, short_hash(encoded))
+
+
+class _Signed(Struct, array_like=True):
+    body: bytes
+    signature: bytes
+
+
+class PackedVersion(Struct, array_like=True):
+    """Names one statement of one node."""
+
+    node: PackedId
+    epoch: Count
+    incarnation: Count
+
+
+class _StatementBody(PackedVersion):
+    advert_hash: Annotated[bytes, Meta(min_length=HASH_BYTES, max_length=HASH_BYTES)]
+    left: bool
+
+
+def statement_untrusted(encoded: bytes) -> tuple[Statement, bytes, bytes]:
+    """Decode a statement. Also returns its body and signature, which the caller must verify. Raises BadDatagram."""
+    signed = unpack_capped(encoded, _Signed, STATEMENT_BYTES)
+    read = unpack_capped(signed.body, _StatementBody, STATEMENT_BYTES)
+    node = NodeId(read.node.hex())
+    statement = Statement(node, read.epoch, read.incarnation, read.advert_hash, read.left, encoded, short_hash(encoded))
+    return statement, signed.body, signed.signature
