@@ -17,9 +17,9 @@ from itertools import dropwhile
 
 import trio
 
-from meshd.api import chain_api, sse, tensors, tokens, views
+from meshd.api import chain_api, sse, tensors, tokens
 from meshd.api.assets import asset, assets
-from meshd.api.body import EntryModel, announced, not_ready, owner, read_keep_alive, sees
+from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive, sees
 from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
 from meshd.api.connection import RequestPlan, ResponseStyle
@@ -30,32 +30,17 @@ from meshd.api.embeddings import EmbeddingRoutes, require_task
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Guards, Right, stranger
 from meshd.api.intake import Intake, read_body
-from meshd.api.message import (
-    Handler,
-    HeadedWriter,
-    Headers,
-    Request,
-    Response,
-    Writer,
-    error_response,
-    json_response,
-    with_headers,
-)
-from meshd.api.model_cards import ModelCard, under_both_names, with_known
+from meshd.api.message import Handler, HeadedWriter, Headers, Request, Response, Writer, json_response, with_headers
+from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
-from meshd.api.openai import CHAT, COMPLETION, NotServed, answer_openai, model_json, models_json
+from meshd.api.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
 from meshd.api.pictures import PICTURE_BODY_BYTES
+from meshd.api.room_routes import MODEL_PATH, RoomRoutes
 from meshd.api.sse import stream_events
-from meshd.api.views import RoomDocument, targets
-from meshd.chain.context import advertised_context
-from meshd.errors import MethodNotAllowed, ModelNotFound, NoOtherEntry, NotFound, NotReady, StageUnavailable
-from meshd.inference.text.text import TemplateFacts
+from meshd.errors import MethodNotAllowed, NoOtherEntry, NotFound, StageUnavailable
 from meshd.models.catalog import is_short_name
-from meshd.models.names import find_model, nearest_model
 from meshd.models.typed_names import label
-from meshd.routing.gone import explained
-from meshd.vocabulary import is_model_name
 
 _Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
 
@@ -66,7 +51,6 @@ _ON_ITS_WAY = ("starting", "loading", "proving")
 _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
-_MODEL_PATH = "/v1/models/"
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 
 
@@ -108,9 +92,8 @@ class App:
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._intake = Intake()
-        self._room = RoomDocument(node, lambda: self.in_flight, on_demand)
+        self._lookup = ModelLookup(node, on_demand)
         self._assets = assets()
-        self._created = int(time.time())
         self._routes: dict[str, dict[str, Route]] = {}
         for route in (*self._table(), *more_routes):
             self._routes.setdefault(route.path, {})[route.method] = route
@@ -127,26 +110,27 @@ class App:
 
     def _table(self) -> list[Route]:
         read, infer, admin, none = Right.READ, Right.INFER, Right.ADMIN, Right.NONE
+        room = RoomRoutes(self._node, self._lookup, lambda: self.in_flight, self._on_demand)
         wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
         embedding = partial(self._owner, dialect=OPENAI, task="embedding")
         rerank = self._owner(embeddings.rerank, OPENAI, task="rerank")
         return [
             *(Route("GET", path, none, self._asset) for path in self._assets),
-            Route("GET", "/healthz", none, self._healthz, health=True),
-            Route("GET", "/readyz", none, self._readyz, health=True),
-            Route("GET", "/health", none, self._health, health=True),
-            Route("GET", "/status", read, self._status, health=True),
+            Route("GET", "/healthz", none, room.healthz, health=True),
+            Route("GET", "/readyz", none, room.readyz, health=True),
+            Route("GET", "/health", none, room.health, health=True),
+            Route("GET", "/status", read, room.status, health=True),
             Route("GET", "/mesh/caller", read, _caller),
-            Route("GET", "/mesh/peers", read, self._peers),
-            Route("GET", "/mesh/hive", read, self._hive),
-            Route("GET", "/mesh/model", read, self._model),
-            Route("GET", "/mesh/room", read, self._whole_room),
-            Route("GET", "/mesh/targets", read, self._targets),
-            Route("GET", "/metrics", read, self._metrics),
+            Route("GET", "/mesh/peers", read, room.peers),
+            Route("GET", "/mesh/hive", read, room.hive),
+            Route("GET", "/mesh/model", read, room.model),
+            Route("GET", "/mesh/room", read, room.whole_room),
+            Route("GET", "/mesh/targets", read, room.targets),
+            Route("GET", "/metrics", read, room.metrics),
             Route("GET", "/events", read, self._events, live=True),
-            Route("GET", "/v1/routing", read, self._routing),
-            Route("GET", "/v1/models", read, self._models),
-            Route("GET", _MODEL_PATH, read, self._one_model),
+            Route("GET", "/v1/routing", read, room.routing),
+            Route("GET", "/v1/models", read, room.models),
+            Route("GET", MODEL_PATH, read, room.one_model),
             Route("POST", "/chain", infer, self._owner(self._chain, CHAIN, chain_api.deadline_s)),
             Route("POST", "/v1/chat/completions", infer, self._owner(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, self._owner(self._completion, OPENAI)),
@@ -160,10 +144,10 @@ class App:
             Route("POST", "/api/embeddings", infer, partial(service.passed_through, embedding(embeddings.legacy))),
             Route("POST", "/v1/rerank", infer, rerank),
             Route("POST", "/v2/rerank", infer, rerank),
-            Route("POST", "/api/show", read, self._ollama_show),
-            Route("GET", "/api/tags", read, self._ollama_tags),
-            Route("GET", "/api/ps", read, self._ollama_ps),
-            Route("GET", "/api/version", read, self._ollama_version),
+            Route("POST", "/api/show", read, room.ollama_show),
+            Route("GET", "/api/tags", read, room.ollama_tags),
+            Route("GET", "/api/ps", read, room.ollama_ps),
+            Route("GET", "/api/version", read, room.ollama_version),
             Route("POST", "/tokenize", infer, self._owner(tokens.tokenize, OPENAI, task=None)),
             Route("POST", "/detokenize", infer, self._owner(tokens.detokenize, OPENAI, task=None)),
             Route("POST", "/embed", infer, self._embed, body_bytes=wire),
@@ -223,10 +207,10 @@ class App:
         for meant in (bare, f"/v1{bare}"):
             if meant in self._routes and f"{meant}/".startswith(_FOR_APPS):
                 return meant
-        return f"/v1{bare}" if f"/v1{bare}".startswith(_MODEL_PATH) else path
+        return f"/v1{bare}" if f"/v1{bare}".startswith(MODEL_PATH) else path
 
     def _find(self, head: Request) -> Route:
-        path = _MODEL_PATH if head.path.startswith(_MODEL_PATH) else head.path
+        path = MODEL_PATH if head.path.startswith(MODEL_PATH) else head.path
         methods = self._routes.get(path)
         if methods is None:
             meant = nearest_path(head.path, self._routes)
@@ -268,7 +252,7 @@ class App:
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
             model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
-            if not model and task is not None and (model := await self._default_for(task)):
+            if not model and task is not None and (model := await self._lookup.default_for(task)):
                 fields = fields.replaced({"model": model})
                 request = replace(request, body=fields.encoded())
             named: list[tuple[str, str]] = []  # headers that are known once the parameters are read
@@ -281,9 +265,9 @@ class App:
             async def answer(way_out: Writer) -> Response | None:
                 woken = await self._wake(model, None if limit_s is None else limit_s - request.waited_s)
                 while True:
-                    asked, meant = request.later(trio.current_time() - began), self._meant(woken)
+                    asked, meant = request.later(trio.current_time() - began), self._lookup.meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
-                    if (local := self._local(meant)) and (own := owner(local, request.tenant)):
+                    if (local := self._lookup.local(meant)) and (own := owner(local, request.tenant)):
                         typed = request.headers.get(TYPED_MODEL, model) if request.passed_on else model
                         own = replace(own, spec=replace(own.spec, name=label(own.spec.name, typed)))
                         require_task(own, task)
@@ -298,7 +282,7 @@ class App:
                             request.passed_on
                             or not left_s
                             or left_s < 0.0
-                            or (local or self._first).facts().state not in _ON_ITS_WAY
+                            or (local or self._lookup.first).facts().state not in _ON_ITS_WAY
                         ):
                             raise
                     await trio.sleep(LOOK_S)
@@ -311,16 +295,10 @@ class App:
                     HeadedWriter(writer, named),
                     answer,
                     every_s=every_s,
-                    deaf=(self._local(self._meant(model)) or self._first).deaf,
+                    deaf=(self._lookup.local(self._lookup.meant(model)) or self._lookup.first).deaf,
                 )
 
         return handler
-
-    async def _default_for(self, task: str) -> str:
-        """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
-        if not task and self._first.embedder() is None:
-            return ""
-        return next((card.hive.model for card in await self._cards() if card.hive.task == task), "")
 
     async def _wake(self, model: str, deadline_s: float | None) -> str:
         return await self._on_demand.wake(model, deadline_s) if self._on_demand else model
@@ -328,7 +306,7 @@ class App:
     def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
         """Return the request with the room's name in place of a short one, which an older node may not know."""
         typed = fields.text("model")
-        name = next((hive.model for hive in self._hives() if meant in (hive.model, hive.digest)), typed)
+        name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
         if name == typed or not is_short_name(typed):
             return request
         headers = {**request.headers, TYPED_MODEL: typed}
@@ -336,8 +314,8 @@ class App:
 
     async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
         """Forward the request: this node has no tokenizer, or serves another model."""
-        digest = self._digest_of(model) if model else ""
-        local = self._local(model) or self._first
+        digest = self._lookup.digest_of(model) if model else ""
+        local = self._lookup.local(model) or self._lookup.first
         if self._node.pass_on is None or request.passed_on:
             raise not_ready(local)
         passed = replace(request, passed_on=True)
@@ -347,51 +325,6 @@ class App:
             if owner(local) is not None:  # of another model
                 raise
             raise not_ready(local) from None  # this node's own reason is the one to fix
-
-    @property
-    def _first(self) -> ApiModel:
-        return self._node.models()[0]
-
-    def _local(self, model: str) -> ApiModel | None:
-        """Return this node's model of that name or digest; its first for ""."""
-        for each in self._node.models():
-            if model in ("", each.name) or ((spec := each.spec()) and spec.digest == model):
-                return each
-        return None
-
-    def _meant(self, model: str) -> str:
-        """Return the room's name for a model alias (see `find_model`), else ``model``."""
-        return model if self._local(model) else find_model(model, self._names()) or model
-
-    def _hives(self) -> list[views.Hive]:
-        return views.known_models(self._node.models())
-
-    def _names(self) -> list[str]:
-        return [hive.model for hive in self._hives()]
-
-    def _named(self, model: str) -> list[views.Hive]:
-        """Return the models of that name or digest. Raises NoOtherEntry while it is being fetched, else ModelNotFound."""
-        if meant := [hive for hive in self._hives() if model in (hive.model, hive.digest)]:
-            return meant
-        if model and (local := self._local(model)):
-            raise not_ready(local)
-        hint = nearest_model(model[:200], self._names()) or "; GET /v1/models lists what is"
-        raise NotServed(model, hint)
-
-    def _digest_of(self, model: str) -> str:
-        """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
-        meant = self._named(model)
-        for hive in meant:
-            if hive.whole or hive.on_demand:
-                return hive.digest
-        if (local := self._local(model)) and owner(local) is None and (spec := local.spec()):
-            return spec.digest  # the owning entry decides which layers are worth waiting for
-        raise explained(StageUnavailable(list(meant[0].missing)), self._first.directory(), meant[0].digest)
-
-    def _queried(self, request: Request) -> str:
-        """Return the digest that ``?model=`` means; "" without it."""
-        model = request.query.get("model")
-        return self._named(self._meant(model))[0].digest if model else ""
 
     async def _chain(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
@@ -418,7 +351,7 @@ class App:
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
-            model = fields.text("model") or await self._default_for("") or next(iter(self._names()), "")
+            model = fields.text("model") or await self._lookup.default_for("") or next(iter(self._lookup.names()), "")
             keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):
@@ -434,12 +367,16 @@ class App:
 
     async def _preload(self, model: str, keep_s: float | None, tenant: str) -> Json:
         """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
-        if keep_s == 0 and not self._local(self._meant(model)) and not (await self._card(model)).hive.whole:
+        if (
+            keep_s == 0
+            and not self._lookup.local(self._lookup.meant(model))
+            and not (await self._lookup.card(model)).hive.whole
+        ):
             return {"done_reason": "unload"}
-        model = self._meant(model if keep_s == 0 else await self._wake(model, None))
-        self._digest_of(model)  # raises unless the model is served
-        local = self._local(model)
-        if local is not None and (keep_s != 0 or self._named(model)[0].whole):
+        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, None))
+        self._lookup.digest_of(model)  # raises unless the model is served
+        local = self._lookup.local(model)
+        if local is not None and (keep_s != 0 or self._lookup.named(model)[0].whole):
             with self._owned.share(tenant, 1):
                 async with local.using(keep_s, None):
                     pass
@@ -448,137 +385,10 @@ class App:
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
         return await self._run(self._find(request), request, writer)
 
-    async def _ollama_tags(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.tag() for card in under_both_names(await self._cards())]})
-
-    async def _ollama_ps(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(
-            {"models": [card.running() for card in self._labelled(self._served_cards()) if card.hive.whole]}
-        )
-
-    async def _ollama_show(self, request: Request, _writer: Writer) -> Response:
-        fields = read_json(request.body)
-        return json_response((await self._card(fields.text("model") or fields.text("name"))).shown())
-
-    async def _ollama_version(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"version": ollama.API_VERSION, "meshd": self._first.facts().version})
-
-    def _served_cards(self) -> list[ModelCard]:
-        """Return the models that nodes offer, and that are loaded or that a request would load."""
-        held = partial(advertised_context, self._node.models()[0].directory())
-        cards = {
-            hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
-            for hive in self._hives()
-            if hive.whole or hive.idle
-        }
-        for local in self._node.models():
-            if (spec := announced(local)) and (card := cards.get(spec.digest)):
-                facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
-                expires = time.time() + max(facts.expires_s, 0.0)
-                cards[spec.digest] = ModelCard(
-                    card.hive, card.created, spec, facts.quantisation, template, expires, sees=sees(local)
-                )
-        return list(cards.values())
-
-    async def _cards(self) -> list[ModelCard]:
-        """Return all that apps may ask for, the loaded models first."""
-        known = await self._on_demand.known() if self._on_demand else ()
-        cards = with_known(self._served_cards(), known, self._created)
-        return sorted(self._labelled(cards), key=lambda card: not card.hive.whole)
-
-    def _labelled(self, cards: list[ModelCard]) -> list[ModelCard]:
-        shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
-        return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
-
-    async def _card(self, name: str) -> ModelCard:
-        """Raises ModelNotFound."""
-        cards = await self._cards()
-        meant = model_json([card.hive for card in cards], name)["id"]
-        return next(card for card in cards if card.hive.model == meant)
-
-    # --- the room -----------------------------------------------------------------------------------------------------
+    # --- the dashboard's files and events -----------------------------------------------------------------------------
 
     async def _asset(self, request: Request, _writer: Writer) -> Response:
         return await asset(self._assets[request.path])
-
-    async def _healthz(self, _request: Request, _writer: Writer) -> Response:
-        # The date lets `meshd doctor` find clocks that are wrong.
-        return json_response(
-            {"status": "ok"}, headers=(("Date", time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())),)
-        )
-
-    async def _readyz(self, request: Request, _writer: Writer) -> Response:
-        try:
-            digest = self._queried(request)
-        except ModelNotFound:
-            if request.right >= Right.READ:
-                raise
-            raise ModelNotFound("that model is not served here", param="model") from None  # hints name other models
-        directory, facts, spec = self._view(digest)
-        hive = views.hive_of(directory, facts, digest or views.room_digest(directory, spec), spec)
-        if not (hive.whole or hive.idle):  # only a request loads an idle model, so a load balancer must send it
-            gone = StageUnavailable(list(hive.missing)) if hive.missing else NotReady("this room has no model yet")
-            gaps = [gap.json() for gap in hive.missing]
-            return error_response(gone, beside={"status": hive.status, "missing": gaps})
-        return json_response({"status": "ready", "model": hive.model, "min_replicas": hive.min_replicas, "missing": []})
-
-    async def _health(self, request: Request, writer: Writer) -> Response:
-        """Readiness, as llama.cpp's server and vLLM report it."""
-        ready = await self._readyz(request, writer)
-        return json_response({"status": "ok"}) if ready.status == 200 else ready
-
-    async def _status(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(views.status_json(self._node.models(), self.in_flight))
-
-    async def _peers(self, request: Request, _writer: Writer) -> Response:
-        return json_response(views.peers_json(views.members_of(self._node.models(), self._queried(request))))
-
-    async def _hive(self, request: Request, _writer: Writer) -> Response:
-        digest = self._queried(request)
-        return json_response(views.hive_json(*self._view(digest), digest))
-
-    async def _model(self, request: Request, _writer: Writer) -> Response:
-        local = self._queried_here(request)
-        if (spec := local.spec()) is None:
-            raise NotReady("this node has no model yet")
-        return json_response(views.model_json(local.facts(), spec))
-
-    def _queried_here(self, request: Request) -> ApiModel:
-        if (local := self._local(self._queried(request))) is None:
-            raise ModelNotFound("only other nodes serve that model; GET /mesh/peers lists them", param="model")
-        return local
-
-    async def _whole_room(self, request: Request, _writer: Writer) -> Response:
-        body = self._room.body(self._queried(request), events=request.query.get("events") == "1")
-        return Response(200, body, (("Content-Type", "application/json"),))
-
-    async def _targets(self, _request: Request, _writer: Writer) -> Response:
-        directory = views.members_of(self._node.models())
-        members = [member for _, member in sorted(directory.members.items())]
-        return json_response(targets(members, lambda member: directory.label(member.node_id)))
-
-    async def _routing(self, request: Request, _writer: Writer) -> Response:
-        return json_response(self._node.routing(self._meant(request.query.get("model", "")) or None))
-
-    async def _models(self, _request: Request, _writer: Writer) -> Response:
-        cards = under_both_names(await self._cards())
-        listed = models_json([card.hive for card in cards])
-        models = [model | card.v1_fields() for model, card in zip(listed["data"], cards, strict=True)]
-        return json_response(listed | {"data": models, "has_more": False})
-
-    async def _one_model(self, request: Request, _writer: Writer) -> Response:
-        name = request.path.removeprefix(_MODEL_PATH)
-        if not is_model_name(name):
-            raise ModelNotFound(f"{name[:200]!r} is not a model's name", param="model")
-        card = await self._card(name)
-        card = replace(card, typed="") if name == card.hive.model else card
-        return json_response(models_json([card.hive])["data"][0] | card.v1_fields())
-
-    def _view(self, digest: str) -> views.View:
-        return views.view_of(self._node.models(), digest)
-
-    async def _metrics(self, _request: Request, _writer: Writer) -> Response:
-        return self._node.metrics()
 
     async def _events(self, request: Request, writer: Writer) -> None:
         with self._streams.share(request.tenant, 1):
@@ -587,23 +397,23 @@ class App:
     # --- tools and administration -------------------------------------------------------------------------------------
 
     async def _embed(self, request: Request, _writer: Writer) -> Response:
-        return await tensors.embed(self._queried_here(request).engine(), request)
+        return await tensors.embed(self._lookup.queried_here(request).engine(), request)
 
     async def _forward(self, request: Request, _writer: Writer) -> Response:
-        return await tensors.forward(self._queried_here(request).engine(), request)
+        return await tensors.forward(self._lookup.queried_here(request).engine(), request)
 
     async def _lm_head(self, request: Request, _writer: Writer) -> Response:
-        return await tensors.lm_head(self._queried_here(request).engine(), request)
+        return await tensors.lm_head(self._lookup.queried_here(request).engine(), request)
 
     async def _drain(self, request: Request, _writer: Writer) -> Response:
         _no_body(request)
         await self._node.drain()
-        return json_response({"state": self._first.facts().state})
+        return json_response({"state": self._lookup.first.facts().state})
 
     async def _resume(self, request: Request, _writer: Writer) -> Response:
         _no_body(request)
         await self._node.resume()
-        return json_response({"state": self._first.facts().state})
+        return json_response({"state": self._lookup.first.facts().state})
 
     async def _stop(self, request: Request, _writer: Writer) -> Response:
         _no_body(request)

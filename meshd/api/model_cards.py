@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from meshd.api.coverage import Hive
 from meshd.api.dialects.ollama import timestamp
-from meshd.api.views import Hive
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import HUB_NAMES, quantisation_in

@@ -1,28 +1,18 @@
-"""The room's JSON documents and layer coverage, derived from the directory and this node's facts.
+"""The JSON documents of the hive, the peers and this node, derived from the directory and this node's facts.
 
-Coverage counts this node once it is ready, and alive, admitted, compatible peers with the same digest. This node cannot probe
-other models, so for those any peer not refused counts. Names are always labels, unique in the room. ``nodes`` counts live
-members, with or without layers.
+Names are always labels, unique in the room. ``nodes`` counts live members, with or without layers.
 """
 
 from __future__ import annotations
 
-import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any
 
-import trio
-
-from meshd.api.message import dump_json
-from meshd.api.node import ApiModel, ApiNode, NodeFacts, OnDemand
+from meshd.api.coverage import hive_of, present_members, room_digest, view_of
+from meshd.api.node import ApiModel, NodeFacts
 from meshd.chain.context import best_route
 from meshd.directory import Directory, Member
-from meshd.doctor.diagnosis import diagnose
-from meshd.doctor.finding import Documents
-from meshd.doctor.layers import absent, arriving, hangs_on, summary
+from meshd.doctor.layers import absent, arriving, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
@@ -30,173 +20,11 @@ from meshd.routing.gone import gone_holders, gone_json
 from meshd.routing.splits import can_split
 from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
 
-# --- coverage ---------------------------------------------------------------------------------------------------------
-# Replicas are counted per segment between range boundaries. Pure.
-# ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice. Segments without a holder are missing, not listed.
-
-
-@dataclass(frozen=True, slots=True)
-class CoverageSegment:
-    """Layers between two neighbouring ends, and which of the given ranges (by their index) hold them."""
-
-    layers: LayerRange
-    holders: tuple[int, ...]
-
-    @property
-    def replicas(self) -> int:
-        return len(self.holders)
-
-
-def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
-    """The held segments in order."""
-    ends = sorted({end for each in ranges for end in (each.start, each.end)})
-    found = []
-    for start, end in pairwise(ends):
-        layers = LayerRange(start, end)
-        holders = tuple(index for index, each in enumerate(ranges) if each.covers(layers))
-        if holders:
-            found.append(CoverageSegment(layers, holders))
-    return found
-
-
-def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
-    """Merge the held segments into as few ranges as possible."""
-    found: list[LayerRange] = []
-    for segment in held:
-        if found and found[-1].end == segment.layers.start:
-            found[-1] = LayerRange(found[-1].start, segment.layers.end)
-        else:
-            found.append(segment.layers)
-    return found
-
-
-def missing(held: Iterable[LayerRange], num_layers: int) -> list[LayerRange]:
-    """What `covered` leaves out of ``0..num_layers``."""
-    found: list[LayerRange] = []
-    at = 0
-    for layers in held:
-        if at < min(layers.start, num_layers):
-            found.append(LayerRange(at, min(layers.start, num_layers)))
-        at = max(at, layers.end)
-    if at < num_layers:
-        found.append(LayerRange(at, num_layers))
-    return found
-
-
-# --- hives ------------------------------------------------------------------------------------------------------------
-
-View = tuple[Directory, NodeFacts, ModelSpec | None]
-"""The inputs of every room document."""
-
-
-@dataclass(frozen=True, slots=True)
-class Hive:
-    """The room's coverage of one model. Segments' holder indexes refer to ``holders``."""
-
-    model: str
-    digest: str
-    num_layers: int
-    holders: tuple[Member, ...]
-    stages: tuple[CoverageSegment, ...]
-    covered: tuple[LayerRange, ...]
-    missing: tuple[LayerRange, ...]
-    idle: bool = False  # unloaded on purpose; a request loads it
-    on_demand: bool = False  # some node may load it for a request
-    task: str = ""  # see `Offer.task`
-    sees: bool = False  # a node encodes pictures for it
-
-    @property
-    def whole(self) -> bool:
-        """True while a request can find every layer."""
-        return self.num_layers > 0 and not self.missing
-
-    @property
-    def min_replicas(self) -> int:
-        return min((stage.replicas for stage in self.stages), default=0) if self.whole else 0
-
-    @property
-    def status(self) -> str:
-        if not self.digest or not self.num_layers:
-            return "no model"
-        if self.missing:
-            gaps = ", ".join(str(gap) for gap in self.missing)
-            return f"broken: layers {gaps} missing"
-        return "healthy" if self.min_replicas > 1 else "healthy (no redundancy)"
-
-
-def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
-    """Return the coverage of the model ``digest``."""
-    serving = [
-        member for member in _present(directory.focused(digest)) if member.advert.offer.digest == digest and digest
-    ]
-    judged = spec is not None and spec.digest == digest
-    holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
-    if spec is not None and spec.digest == digest:
-        model, num_layers = spec.name, spec.num_layers
-    else:
-        model = next((member.advert.offer.model for member in serving), "")
-        num_layers = max((member.advert.offer.num_layers for member in serving), default=0)
-    held = segments([member.advert.offer.layers for member in holders if member.advert.offer.layers is not None])
-    whole = covered(held)
-    gaps = tuple(missing(whole, num_layers))
-    movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
-    idle = bool(gaps) and any(each.idle for each in movable)
-    task = max((member.advert.offer.task for member in serving), default="")
-    sees = any(member.advert.offer.projector for member in serving)
-    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task, sees)
-
-
-def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
-    """Return the room's model digest: this node's own, else the one that most members serve."""
-    if spec is not None:
-        return spec.digest
-    me = directory.me
-    if me is not None and me.advert.offer.digest:
-        return me.advert.offer.digest
-    counts = Counter(member.advert.offer.digest for member in _present(directory) if member.advert.offer.digest)
-    return min(counts, key=lambda digest: (-counts[digest], digest), default="")
-
-
-def view_of(models: Sequence[ApiModel], digest: str = "") -> View:
-    """The view of this node's model with that digest, which has the verdicts on it; else that of its first."""
-    model = next((each for each in models if (spec := each.spec()) and spec.digest == digest), models[0])
-    return model.directory(), model.facts(), model.spec()
-
-
-def known_models(models: Sequence[ApiModel]) -> list[Hive]:
-    """Every model that a member advertises, this node's first."""
-    directory = models[0].directory()
-    own = [spec.digest for model in models if (spec := model.spec())] or [room_digest(directory, None)]
-    offered = sorted(offer.digest for member in _present(directory) for offer in member.advert.offers)
-    found = {digest: view_of(models, digest) for digest in dict.fromkeys([*own, *offered]) if digest}
-    return [hive_of(seen, facts, digest, spec) for digest, (seen, facts, spec) in found.items()]
-
-
-def _present(directory: Directory) -> list[Member]:
-    """Members that are here, in a stable order."""
-    here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
-    return [member for _, member in sorted(directory.members.items()) if member.state in here]
-
-
-def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
-    """Whether a member counts towards coverage.
-
-    ``judged``: this node can probe that model. Requests for other models are forwarded to an entry that can.
-    """
-    if member.advert.offer.layers is None or member.advert.draining:
-        return False
-    if member.node_id == directory.self_id:
-        return facts.state == "ready"
-    return member.state is NodeStatus.ALIVE and member.proven(judged=judged) and member.incompatible is None
-
-
-# --- documents --------------------------------------------------------------------------------------------------------
-
 
 def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> dict[str, Any]:
     """``GET /mesh/hive``, of the model ``digest`` or the room's."""
     hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
-    present = _present(directory.focused(hive.digest))
+    present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
     counted, left_out = {member.node_id for member in hive.holders}, facts.left_out(hive.digest)
 
@@ -474,71 +302,3 @@ def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
             **facts.counters,
         },
     }
-
-
-# --- the dashboard's document -----------------------------------------------------------------------------------------
-# ``GET /mesh/room`` and ``GET /mesh/targets``: the whole room in one document, for dashboards and for Prometheus.
-#
-# A dashboard polls every second, and ten of them may be open: the document is cached for `FRESH_S`.
-
-FRESH_S: Final = 0.5
-EVENTS: Final = 60
-
-
-class RoomDocument:
-    """Builds the room document and caches it briefly."""
-
-    def __init__(self, node: ApiNode, in_flight: Callable[[], int], on_demand: OnDemand | None = None) -> None:
-        self._node, self._on_demand = node, on_demand
-        self._in_flight = in_flight
-        self._made: dict[tuple[str, bool], tuple[float, bytes]] = {}
-
-    def body(self, digest: str = "", *, events: bool) -> bytes:
-        """Return the document as JSON, with or without the latest ``events``."""
-        now = trio.current_time()
-        self._made = {key: made for key, made in self._made.items() if now - made[0] < FRESH_S}
-        if (digest, events) not in self._made:
-            self._made[digest, events] = now, dump_json(self._document(digest, events=events))
-        return self._made[digest, events][1]
-
-    def _document(self, digest: str, *, events: bool) -> dict[str, Any]:
-        node, models = self._node, self._node.models()
-        recent, t = node.events.recent, round(time.time(), 3)
-        status, hive = status_json(models, self._in_flight()), hive_json(*view_of(models, digest), digest)
-        peers, routing = peers_json(members_of(models, hive["digest"] or "")), node.routing(None)
-        others = [hive_json(*view_of(models, other["digest"]), other["digest"]) for other in hive["others"]]
-        listed = self._on_demand.rows() if self._on_demand else []
-        names = {each["model"] for each in (hive, *others) if each["model"]} | {row["name"] for row in listed}
-        documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others, listed=listed)
-        return {
-            "t": t,
-            "status": status,
-            "peers": peers,
-            "hive": hive,
-            "other_hives": others,
-            "room_models": listed,
-            "typed_names": self._on_demand.shown_names(sorted(names)) if self._on_demand else {},
-            "routing": routing,
-            "findings": [finding.json() for finding in diagnose(documents)],
-            "what_if": hangs_on(documents),
-            **({"events": recent[-EVENTS:]} if events else {}),
-        }
-
-
-def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:
-    """Prometheus HTTP service discovery: every node that has not left. Dead nodes stay, so that ``up`` reports them."""
-    found = []
-    for member in members:
-        endpoint = http_of(member)
-        if endpoint is None or member.state is NodeStatus.LEFT:
-            continue
-        labels = {
-            "node": label(member),
-            "node_id": member.node_id,
-            "__meta_meshd_state": str(member.reported_state),
-            "__meta_meshd_model": member.advert.offer.model,
-            "__meta_meshd_role": role_of(member.advert),
-            "__meta_meshd_version": member.advert.version,
-        }
-        found.append({"targets": [str(endpoint)], "labels": labels})
-    return found

@@ -15,8 +15,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from meshd.api import views
 from meshd.api.app import App
+from meshd.api.coverage import Hive, hive_of, known_models, room_digest, view_of
 from meshd.api.message import Response
 from meshd.api.node import ApiNode
 from meshd.gossip.service import GossipService
@@ -72,7 +72,7 @@ class RoomCollector(Collector):
         yield from self._chain()
 
     def _node(self) -> Iterable[Metric]:
-        directory, facts, spec = views.view_of(self._this.models())
+        directory, facts, spec = view_of(self._this.models())
         me = directory.me
         info = {
             "node_id": directory.self_id,
@@ -131,13 +131,13 @@ class RoomCollector(Collector):
     def _models(self) -> Iterable[Metric]:
         models = self._this.models()
         held = {spec.digest: len(e.info.layers) for model in models if (spec := model.spec()) and (e := model.engine())}
-        definitions: dict[str, tuple[str, Callable[[views.Hive], float]]] = {
+        definitions: dict[str, tuple[str, Callable[[Hive], float]]] = {
             "meshd_model_layers_held": ("Layers of a model that this node serves.", lambda h: held.get(h.digest, 0)),
             "meshd_model_layers_missing": ("Layers without a replica, unless the model is idle.", _lost_layers),
             "meshd_model_replicas_min": ("Replicas of a model's thinnest layer.", lambda hive: hive.min_replicas),
             "meshd_model_idle": ("1 while a model is unloaded and a request would load it.", lambda hive: hive.idle),
         }
-        hives = views.known_models(models)
+        hives = known_models(models)
         for name, (text, value) in definitions.items():
             family = GaugeMetricFamily(name, text, labels=["model", "digest"])
             for hive in hives:
@@ -145,8 +145,8 @@ class RoomCollector(Collector):
             yield family
 
     def _room(self) -> Iterable[Metric]:
-        directory, facts, spec = views.view_of(self._this.models())
-        hive = views.hive_of(directory, facts, views.room_digest(directory, spec), spec)
+        directory, facts, spec = view_of(self._this.models())
+        hive = hive_of(directory, facts, room_digest(directory, spec), spec)
         gone = _lost_layers(hive)
         yield _gauge("meshd_layers", "Layers of the room's model.", hive.num_layers)
         yield _gauge("meshd_layers_missing", "Layers that nobody serves, as seen from here.", gone)
@@ -210,7 +210,7 @@ class RoomCollector(Collector):
             yield CounterMetricFamily(name, text, value=counters.get(key, 0))
 
 
-def _lost_layers(hive: views.Hive) -> int:
+def _lost_layers(hive: Hive) -> int:
     return 0 if hive.idle else sum(len(gap) for gap in hive.missing)
 
 

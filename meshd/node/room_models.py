@@ -11,6 +11,7 @@ import trio
 from msgspec import structs
 
 from meshd.api import views
+from meshd.api.coverage import view_of
 from meshd.chain.context import advertised_context
 from meshd.config import Config
 from meshd.doctor.layers import absent, arriving
@@ -132,7 +133,7 @@ class RoomModels:
 
     def standing(self, known: KnownModel) -> Standing:
         """Judge a model by its coverage, else by what the nodes report."""
-        view = views.view_of(self._node.models(), known.digest)
+        view = view_of(self._node.models(), known.digest)
         hive = views.hive_json(*view, known.digest)
         taken, left_out = bool(hive["entries"]), self.left_out(known.digest) or {}
         if hive["min_replicas"] and taken:

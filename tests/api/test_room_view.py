@@ -14,7 +14,7 @@ import trio.testing
 from meshd.api import views
 from meshd.api.app import App
 from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.api.views import FRESH_S, RoomDocument, targets
+from meshd.api.room_document import FRESH_S, RoomDocument, targets
 from meshd.directory import Directory
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 from tests.api.rig import Rig, client, member

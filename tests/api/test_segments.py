@@ -5,7 +5,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.api.views import covered, missing, segments
+from meshd.api.coverage import covered, missing, segments
 from meshd.vocabulary import LayerRange
 
 LAYERS = 24

@@ -1,0 +1,174 @@
+"""Which layers of a model the room holds, and how many times.
+
+Replicas are counted per segment between range boundaries: ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice.
+Segments without a holder are missing, not listed.
+
+Coverage counts this node once it is ready, and alive, admitted, compatible peers with the same digest. This node cannot probe
+other models, so for those any peer not refused counts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from meshd.api.node import ApiModel, NodeFacts
+from meshd.directory import Directory, Member
+from meshd.vocabulary import LayerRange, ModelSpec, NodeStatus
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageSegment:
+    """Layers between two neighbouring ends, and which of the given ranges (by their index) hold them."""
+
+    layers: LayerRange
+    holders: tuple[int, ...]
+
+    @property
+    def replicas(self) -> int:
+        return len(self.holders)
+
+
+def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
+    """The held segments in order."""
+    ends = sorted({end for each in ranges for end in (each.start, each.end)})
+    found = []
+    for start, end in pairwise(ends):
+        layers = LayerRange(start, end)
+        holders = tuple(index for index, each in enumerate(ranges) if each.covers(layers))
+        if holders:
+            found.append(CoverageSegment(layers, holders))
+    return found
+
+
+def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
+    """Merge the held segments into as few ranges as possible."""
+    found: list[LayerRange] = []
+    for segment in held:
+        if found and found[-1].end == segment.layers.start:
+            found[-1] = LayerRange(found[-1].start, segment.layers.end)
+        else:
+            found.append(segment.layers)
+    return found
+
+
+def missing(held: Iterable[LayerRange], num_layers: int) -> list[LayerRange]:
+    """What `covered` leaves out of ``0..num_layers``."""
+    found: list[LayerRange] = []
+    at = 0
+    for layers in held:
+        if at < min(layers.start, num_layers):
+            found.append(LayerRange(at, min(layers.start, num_layers)))
+        at = max(at, layers.end)
+    if at < num_layers:
+        found.append(LayerRange(at, num_layers))
+    return found
+
+
+View = tuple[Directory, NodeFacts, ModelSpec | None]
+"""The inputs of every room document."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hive:
+    """The room's coverage of one model. Segments' holder indexes refer to ``holders``."""
+
+    model: str
+    digest: str
+    num_layers: int
+    holders: tuple[Member, ...]
+    stages: tuple[CoverageSegment, ...]
+    covered: tuple[LayerRange, ...]
+    missing: tuple[LayerRange, ...]
+    idle: bool = False  # unloaded on purpose; a request loads it
+    on_demand: bool = False  # some node may load it for a request
+    task: str = ""  # see `Offer.task`
+    sees: bool = False  # a node encodes pictures for it
+
+    @property
+    def whole(self) -> bool:
+        """True while a request can find every layer."""
+        return self.num_layers > 0 and not self.missing
+
+    @property
+    def min_replicas(self) -> int:
+        return min((stage.replicas for stage in self.stages), default=0) if self.whole else 0
+
+    @property
+    def status(self) -> str:
+        if not self.digest or not self.num_layers:
+            return "no model"
+        if self.missing:
+            gaps = ", ".join(str(gap) for gap in self.missing)
+            return f"broken: layers {gaps} missing"
+        return "healthy" if self.min_replicas > 1 else "healthy (no redundancy)"
+
+
+def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
+    """Return the coverage of the model ``digest``."""
+    serving = [
+        member
+        for member in present_members(directory.focused(digest))
+        if member.advert.offer.digest == digest and digest
+    ]
+    judged = spec is not None and spec.digest == digest
+    holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
+    if spec is not None and spec.digest == digest:
+        model, num_layers = spec.name, spec.num_layers
+    else:
+        model = next((member.advert.offer.model for member in serving), "")
+        num_layers = max((member.advert.offer.num_layers for member in serving), default=0)
+    held = segments([member.advert.offer.layers for member in holders if member.advert.offer.layers is not None])
+    whole = covered(held)
+    gaps = tuple(missing(whole, num_layers))
+    movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
+    idle = bool(gaps) and any(each.idle for each in movable)
+    task = max((member.advert.offer.task for member in serving), default="")
+    sees = any(member.advert.offer.projector for member in serving)
+    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task, sees)
+
+
+def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
+    """Return the room's model digest: this node's own, else the one that most members serve."""
+    if spec is not None:
+        return spec.digest
+    me = directory.me
+    if me is not None and me.advert.offer.digest:
+        return me.advert.offer.digest
+    counts = Counter(member.advert.offer.digest for member in present_members(directory) if member.advert.offer.digest)
+    return min(counts, key=lambda digest: (-counts[digest], digest), default="")
+
+
+def view_of(models: Sequence[ApiModel], digest: str = "") -> View:
+    """The view of this node's model with that digest, which has the verdicts on it; else that of its first."""
+    model = next((each for each in models if (spec := each.spec()) and spec.digest == digest), models[0])
+    return model.directory(), model.facts(), model.spec()
+
+
+def known_models(models: Sequence[ApiModel]) -> list[Hive]:
+    """Every model that a member advertises, this node's first."""
+    directory = models[0].directory()
+    own = [spec.digest for model in models if (spec := model.spec())] or [room_digest(directory, None)]
+    offered = sorted(offer.digest for member in present_members(directory) for offer in member.advert.offers)
+    found = {digest: view_of(models, digest) for digest in dict.fromkeys([*own, *offered]) if digest}
+    return [hive_of(seen, facts, digest, spec) for digest, (seen, facts, spec) in found.items()]
+
+
+def present_members(directory: Directory) -> list[Member]:
+    """Members that are here, in a stable order."""
+    here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+    return [member for _, member in sorted(directory.members.items()) if member.state in here]
+
+
+def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:
+    """Whether a member counts towards coverage.
+
+    ``judged``: this node can probe that model. Requests for other models are forwarded to an entry that can.
+    """
+    if member.advert.offer.layers is None or member.advert.draining:
+        return False
+    if member.node_id == directory.self_id:
+        return facts.state == "ready"
+    return member.state is NodeStatus.ALIVE and member.proven(judged=judged) and member.incompatible is None

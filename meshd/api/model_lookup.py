@@ -1,0 +1,123 @@
+"""Which model a request means, and which models apps may ask for."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from functools import partial
+
+from meshd.api.body import announced, not_ready, owner, sees
+from meshd.api.coverage import Hive, View, known_models, view_of
+from meshd.api.message import Request
+from meshd.api.model_cards import ModelCard, with_known
+from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.openai import NotServed, model_json
+from meshd.chain.context import advertised_context
+from meshd.errors import ModelNotFound, StageUnavailable
+from meshd.inference.text.text import TemplateFacts
+from meshd.models.names import find_model, nearest_model
+from meshd.routing.gone import explained
+
+
+class ModelLookup:
+    """Resolves names, short names and digests. ``on_demand`` has the models that no node serves until they are asked for."""
+
+    def __init__(self, node: ApiNode, on_demand: OnDemand | None) -> None:
+        self._node, self._on_demand = node, on_demand
+        self._created = int(time.time())
+
+    @property
+    def first(self) -> ApiModel:
+        """The model of this node that answers a request which names none."""
+        return self._node.models()[0]
+
+    def local(self, model: str) -> ApiModel | None:
+        """Return this node's model of that name or digest; its first for ""."""
+        for each in self._node.models():
+            if model in ("", each.name) or ((spec := each.spec()) and spec.digest == model):
+                return each
+        return None
+
+    def meant(self, model: str) -> str:
+        """Return the room's name for a model alias (see `find_model`), else ``model``."""
+        return model if self.local(model) else find_model(model, self.names()) or model
+
+    def hives(self) -> list[Hive]:
+        """Return the coverage of every model that a member advertises."""
+        return known_models(self._node.models())
+
+    def names(self) -> list[str]:
+        return [hive.model for hive in self.hives()]
+
+    def named(self, model: str) -> list[Hive]:
+        """Return the models of that name or digest. Raises NoOtherEntry while it is being fetched, else ModelNotFound."""
+        if meant := [hive for hive in self.hives() if model in (hive.model, hive.digest)]:
+            return meant
+        if model and (local := self.local(model)):
+            raise not_ready(local)
+        hint = nearest_model(model[:200], self.names()) or "; GET /v1/models lists what is"
+        raise NotServed(model, hint)
+
+    def digest_of(self, model: str) -> str:
+        """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
+        meant = self.named(model)
+        for hive in meant:
+            if hive.whole or hive.on_demand:
+                return hive.digest
+        if (local := self.local(model)) and owner(local) is None and (spec := local.spec()):
+            return spec.digest  # the owning entry decides which layers are worth waiting for
+        raise explained(StageUnavailable(list(meant[0].missing)), self.first.directory(), meant[0].digest)
+
+    def queried(self, request: Request) -> str:
+        """Return the digest that ``?model=`` means; "" without it."""
+        model = request.query.get("model")
+        return self.named(self.meant(model))[0].digest if model else ""
+
+    def queried_here(self, request: Request) -> ApiModel:
+        """Return this node's model that ``?model=`` means. Raises ModelNotFound."""
+        if (local := self.local(self.queried(request))) is None:
+            raise ModelNotFound("only other nodes serve that model; GET /mesh/peers lists them", param="model")
+        return local
+
+    def view(self, digest: str) -> View:
+        return view_of(self._node.models(), digest)
+
+    async def default_for(self, task: str) -> str:
+        """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
+        if not task and self.first.embedder() is None:
+            return ""
+        return next((card.hive.model for card in await self.cards() if card.hive.task == task), "")
+
+    def served_cards(self) -> list[ModelCard]:
+        """Return the models that nodes offer, and that are loaded or that a request would load."""
+        held = partial(advertised_context, self._node.models()[0].directory())
+        cards = {
+            hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
+            for hive in self.hives()
+            if hive.whole or hive.idle
+        }
+        for local in self._node.models():
+            if (spec := announced(local)) and (card := cards.get(spec.digest)):
+                facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
+                expires = time.time() + max(facts.expires_s, 0.0)
+                cards[spec.digest] = ModelCard(
+                    card.hive, card.created, spec, facts.quantisation, template, expires, sees=sees(local)
+                )
+        return list(cards.values())
+
+    async def cards(self) -> list[ModelCard]:
+        """Return all that apps may ask for, the loaded models first."""
+        known = await self._on_demand.known() if self._on_demand else ()
+        cards = with_known(self.served_cards(), known, self._created)
+        return sorted(self.labelled(cards), key=lambda card: not card.hive.whole)
+
+    def labelled(self, cards: list[ModelCard]) -> list[ModelCard]:
+        """Return the cards with the short names that users typed for them."""
+        shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
+        return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
+
+    async def card(self, name: str) -> ModelCard:
+        """Return the card of one model. Raises ModelNotFound."""
+        cards = await self.cards()
+        meant = model_json([card.hive for card in cards], name)["id"]
+        return next(card for card in cards if card.hive.model == meant)
