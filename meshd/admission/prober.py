@@ -19,7 +19,8 @@ from meshd.admission.qspec import Case, Expected, Judgement, PromptOutcome, judg
 from meshd.directory import Directory, Member
 from meshd.dtypes import wire_dtype
 from meshd.errors import BadFrame, BadTensor, MeshdError
-from meshd.links.interface import Links, Message
+from meshd.links.interface import Links
+from meshd.links.rpc import ask_peer
 from meshd.vocabulary import NodeId, NodeStatus
 
 _log = logging.getLogger(__name__)
@@ -152,13 +153,7 @@ class Prober:
         raise MeshdError(f"no answer to a probe within {limit_s:.1f} s")
 
     async def _ask(self, subject: Subject, cases: list[Case]) -> ProbeAnswer:
-        link = await self._links.get(subject.node_id)
-        stream = await link.open(request_for(subject, cases).message())
-        try:
-            await stream.end()
-            message: Message | None = await stream.receive()
-        finally:
-            stream.cancel()
+        message = await ask_peer(self._links, subject.node_id, request_for(subject, cases).message(), half_close=True)
         if message is None:
             raise MeshdError("the node ended a probe without an answer")
         answer = ProbeAnswer.read_untrusted(message)

@@ -24,6 +24,7 @@ from meshd.dtypes import WIRE_BYTES, wire_dtype
 from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
 from meshd.links.interface import Links
+from meshd.links.rpc import ask_peer
 from meshd.vocabulary import Hop, NodeId, Route
 
 _log = logging.getLogger(__name__)
@@ -140,12 +141,7 @@ class SpotChecker:
         if member is None:
             raise MeshdError("the replica is gone")
         question = SpotRows(member.advert.offer.digest, member.advert.offer.generation, hop.layers, n, rows)
-        stream = await (await self._links.get(node)).open(question.message())
-        try:
-            await stream.end()
-            message = await stream.receive()
-        finally:
-            stream.cancel()
+        message = await ask_peer(self._links, node, question.message(), half_close=True)
         if message is None:
             raise BadFrame("a spot check ended without an answer")
         answer = SpotAnswer.read_untrusted(message)

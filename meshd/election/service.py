@@ -37,6 +37,7 @@ from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.routing.overclaim import as_delivered
 from meshd.signals import Signal
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
@@ -250,13 +251,7 @@ class ElectionService:
     async def _ask(self, peer: NodeId, question: Message) -> None:
         try:
             with trio.move_on_after(ANSWER_S):
-                link = await self._links.get(peer)
-                stream = await link.open(question)
-                try:
-                    answer = await stream.receive()
-                finally:
-                    stream.cancel()
-                if answer is not None:
+                if (answer := await ask_peer(self._links, peer, question)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
                     self._look()  # what was a gap when the question went out may be filled
                     self._carry(self.elector.receive(given, peer, trio.current_time()))

@@ -32,6 +32,7 @@ from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, TokenInput
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.messages import Rows
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.routing.gone import explained
 from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId, NodeStatus
@@ -200,11 +201,7 @@ class EmbeddingService:
             self.running -= 1
 
     async def _ask(self, node: NodeId, ask: PoolInputs) -> bytes:
-        stream = await (await self._links.get(node)).open(ask.message())
-        try:  # our side stays open: cancelling it withdraws the batch
-            answer = await stream.receive()
-        finally:
-            stream.cancel()
+        answer = await ask_peer(self._links, node, ask.message())
         if answer is None:
             raise BadFrame("the node ended a batch without an answer")
         return Rows.read_untrusted(answer).rows

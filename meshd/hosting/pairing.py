@@ -23,6 +23,7 @@ from meshd.inference.engine import Borrow, Lend, Lent, Pairing, PairingKey
 from meshd.inference.served import ServedModel
 from meshd.links.codec import Digest, Packed
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
 LOOK_S: Final = 1.0
@@ -134,12 +135,7 @@ class PairingService:
 
     async def _introduce(self, member: Member, layers: LayerRange) -> Borrow:
         offer, key, addresses = member.advert.offer, secrets.token_bytes(32), self._roster.addresses(member.node_id)
-        link = await self._links.get(member.node_id)
-        stream = await link.open(PairRequest(offer.digest, offer.arith, key).message())
-        try:
-            answer = await stream.receive()
-        finally:
-            stream.cancel()
+        answer = await ask_peer(self._links, member.node_id, PairRequest(offer.digest, offer.arith, key).message())
         if answer is None or not addresses:
             raise PeerError("it named no address")
         return Borrow(addresses[0].host, Lent.read_untrusted(answer).port, key, layers)

@@ -22,6 +22,7 @@ from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError
 from meshd.identity.block_list import BlockList
 from meshd.links.codec import HexNodeId, Packed
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.node.leaving import forget_room, require_own_key
 from meshd.node.network import BLOCKED
 from meshd.vocabulary import BARRED, NodeId, NodeStatus
@@ -115,11 +116,7 @@ class DeviceControl:
 
     async def _send_untrusted(self, node: NodeId, order: DeviceOrder) -> None:
         with trio.fail_after(ASK_S):
-            stream = await (await self._links.get(node)).open(order.message())
-            try:
-                DeviceOrder.read_untrusted(await stream.receive() or Message("end"))
-            finally:
-                stream.cancel()
+            DeviceOrder.read_untrusted(await ask_peer(self._links, node, order.message()) or Message("end"))
 
     # --- following them -----------------------------------------------------------------------------------------------
 

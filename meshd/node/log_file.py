@@ -25,6 +25,7 @@ from meshd.identity.state_folder import LOG_BYTES, LOG_FILE
 from meshd.install.shell import tail
 from meshd.links.codec import Count, Packed
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.vocabulary import NodeId, NodeStatus
 
 ASK_S: Final = 10.0
@@ -119,11 +120,7 @@ class LogApi:
 
     async def _ask_untrusted(self, node: NodeId, asked: AskLog) -> LogLines:
         with trio.fail_after(ASK_S):
-            stream = await (await self._links.get(node)).open(asked.message())
-            try:
-                return LogLines.read_untrusted(await stream.receive() or Message("end"))
-            finally:
-                stream.cancel()
+            return LogLines.read_untrusted(await ask_peer(self._links, node, asked.message()) or Message("end"))
 
 
 def _number(request: Request, name: str, most: int) -> int | None:

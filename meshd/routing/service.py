@@ -19,6 +19,7 @@ from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, MeshdError, PeerError
 from meshd.links.codec import Amount, Packed
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.hearsay import MAX_SAMPLES, ROUTE_BYTES, RouteSample
 from meshd.vocabulary import NodeId, NodeStatus
@@ -104,10 +105,5 @@ class RouteShareService:
         self._due[run] = trio.current_time() + max(EVERY_S, len(self._due))
 
     async def _ask(self, peer: NodeId) -> list[RouteSample]:
-        link = await self._links.get(peer)
-        stream = await link.open(Message(PULL))
-        try:
-            answer = await stream.receive()
-        finally:
-            stream.cancel()
+        answer = await ask_peer(self._links, peer, Message(PULL))
         return [RouteSample(*fields) for fields in RouteReport.read_untrusted(answer).samples] if answer else []

@@ -20,6 +20,7 @@ from meshd.identity.state_folder import write_whole
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import own_build, own_wheel
 from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
 from meshd.upgrade import consent, mailbox, trial
 from meshd.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
 from meshd.vocabulary import NodeId
@@ -95,12 +96,8 @@ class UpgradeService:
         if order.kind == AskWheel.KIND and (reason := consent.distrust(self._settings(), node, keyed=self._keyed)):
             raise Forbidden(f"this device takes no build from there: {reason}")
         with trio.move_on_after(WHEEL_S if order.kind in (AskWheel.KIND, BuildWheel.KIND) else ASK_S):
-            stream = await (await self._links.get(node)).open(order, bulk=order.kind == BuildWheel.KIND)
-            try:
-                if (answer := await stream.receive()) is not None:
-                    return answer
-            finally:
-                stream.cancel()
+            if (answer := await ask_peer(self._links, node, order, bulk=order.kind == BuildWheel.KIND)) is not None:
+                return answer
         raise LinkLost("it does not answer")
 
     # --- orders for this node -----------------------------------------------------------------------------------------

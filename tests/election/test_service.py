@@ -138,7 +138,7 @@ def test_a_promise_is_judged_by_the_room_as_it_is_when_it_comes() -> None:
             await trio.lowlevel.checkpoint()
             return self
 
-        async def open(self, message: Message) -> Peer:
+        async def open(self, message: Message, *, bulk: bool) -> Peer:
             await trio.lowlevel.checkpoint()
             self.asked = HoldRequest.read_untrusted(message)
             return self
