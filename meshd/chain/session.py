@@ -115,47 +115,59 @@ class Session:
         context: Callable[[], int] = lambda: MAX_POSITION,
     ) -> None:
         self.session = session
-        self.recoveries: list[Recovery] = []
-        self.hedges = 0
+        self.recoveries: list[Recovery] = []  # replacements that have delivered a token
+        self.hedges = 0  # how many were started
         self.cached = 0  # positions that no hop of the first route had to compute
-        self.over = False
+        self.over = False  # it has finished, failed or been cancelled
         self._self = self_id
         self._request = request
         self._replicas = replicas
         self._context = context
-        self._chunk_rows = (
-            min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
-        )
+
+        # What is sent.
         self._steps = StepBuilder(session, self_id, request, digest, num_layers)
         self.pipeline = Pipeline(self._steps, speculation or Speculation())
-        self._replacements = ReplacementPolicy(self_id, replicas)
+        self._chunk_rows = (  # the most prompt rows in one step
+            min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
+        )
+        self._acked = 0  # positions that the exit has confirmed
+        self._computed_on: Route = ()  # where the exit computed the most
+
+        # Attempts. Each is one route under one number.
+        self._number = 0  # the latest number that was given out
+        self._attempts: dict[int, Attempt] = {}  # by number; the winner of a token ends the others
+        self._current = Attempt(0, route, 0, now, dead=True)  # the one that gets new steps
+        self._prepared: _Prepared | None = None  # the route that takes over from a draining hop
+        self._prepare_at = now  # none is prepared before then
+
+        # The hops.
         self._liveness = HopLiveness(self_id, replicas.far_ms)
         self._timings = HopTimings()
-        self._tickets: dict[NodeId, int] = {}
-        self._ticket = 0
-        self._touched: dict[NodeId, None] = {}
-        self._attempts: dict[int, Attempt] = {}
-        self._number = 0
-        self._current = Attempt(0, route, 0, now, dead=True)
-        self._acked = 0
-        self._resent = False
+        self._touched: dict[NodeId, None] = {}  # an ordered set of the nodes that are owed an `End`
+        self._ticket = 0  # counts watches, so that the report of an earlier one is recognised
+        self._tickets: dict[NodeId, int] = {}  # each node's current watch
+
+        # Failover.
+        self._replacements = ReplacementPolicy(self_id, replicas)
+        self._resent = False  # the pending token's step was sent again once already
         self._refused: set[NodeId] = set()  # unreachable from here; awaiting their neighbour's report
-        self._prepared: _Prepared | None = None
-        self._prepare_at = now
-        self._stuck: _Stuck | None = None
+        self._stuck: _Stuck | None = None  # set while no route is left, but one is expected
         self._place_by = math.inf  # full nodes are retried for this token until then
         self._passing = False  # a hop has said since the last retry that its shortage will pass
-        self._opening: PrefixLookup | None = None
-        self._warm: frozenset[tuple[NodeId, LayerRange]] = frozenset()
-        self._expires = math.inf if request.deadline_s is None else now + request.deadline_s
-        self._computed_at = now  # when something was last computed for this request
-        self._computed_on: Route = ()  # where the exit computed the most
-        self._began = now  # when the pending token was first requested
-        self._hedge_timer = HedgeTimer(now)
-        self._due = math.inf
+
+        # The prefix cache.
+        self._opening: PrefixLookup | None = None  # set while the hops are asked what they have
+        self._warm: frozenset[tuple[NodeId, LayerRange]] = frozenset()  # the hops that began with ``cached`` positions
         self._transcribed: dict[NodeId, int] = {}  # how many ids each hop has
         # A scored prompt has other chunks, which may round differently. Without a transcript its state is never reused.
         self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIBE_S
+
+        # Time.
+        self._expires = math.inf if request.deadline_s is None else now + request.deadline_s
+        self._computed_at = now  # when something was last computed for this request
+        self._began = now  # when the pending token was first requested
+        self._hedge_timer = HedgeTimer(now)
+        self._due = math.inf  # the last `deadline`; a tick much later than that reveals a pause of this process
 
     # --- what the shell calls -----------------------------------------------------------------------------------------
 
@@ -190,7 +202,7 @@ class Session:
         return self._number
 
     def report(self) -> tuple[HopReport, ...]:
-        """Means per hop of the route that runs."""
+        """The mean timings of each hop of the route that runs."""
         hops = self._timings.report(self._current.route)
         return tuple(
             replace(hop, cached_tokens=self.cached) if (hop.node_id, hop.layers) in self._warm else hop for hop in hops
@@ -283,7 +295,7 @@ class Session:
             return self._fail(DeadlineExceeded(self._lateness(now)))
         if self._stuck:
             return self._retry(self._stuck, now)
-        dead = {node for node in self._live_nodes() if now >= self._liveness.dead_at(node)}
+        dead = {node for node in self.nodes if now >= self._liveness.dead_at(node)}
         if dead:
             return self._lose(dead, LossReason.SILENT, self._self, now)
         if self._opening and now >= self._opening.until:
@@ -308,7 +320,7 @@ class Session:
         due = self._ends_at
         if self._stuck:
             return min(due, self._stuck.again_at)
-        silent = min((self._liveness.dead_at(node) for node in self._live_nodes()), default=math.inf)
+        silent = min((self._liveness.dead_at(node) for node in self.nodes), default=math.inf)
         opening = self._opening.until if self._opening else math.inf
         window = math.inf if self._current.dead else self.pipeline.waits_until
         return min(due, silent, opening, window, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
@@ -401,7 +413,7 @@ class Session:
         self._refused.clear()
         self._hedge_timer.token()
         self._progress(now)
-        return effects + self._onward(now) + self._transcribe(now)
+        return effects + self._next_token(now) + self._transcribe(now)
 
     def _transcribe(self, now: float) -> list[Effect]:
         """Send the new tokens to the hops that the last one came through."""
@@ -409,9 +421,11 @@ class Session:
             return []
         self._transcribe_at, replicas = now + TRANSCRIBE_S, self._replicas
         keeping = (node for node in self._current.nodes if self._liveness.reached(node) and replicas.copies(node))
-        return self._tell_tokens(node for node in keeping if not self._steps.answers or replicas.follows_turns(node))
+        return self._send_transcripts(
+            node for node in keeping if not self._steps.answers or replicas.follows_turns(node)
+        )
 
-    def _tell_tokens(self, nodes: Iterable[NodeId]) -> list[Effect]:
+    def _send_transcripts(self, nodes: Iterable[NodeId]) -> list[Effect]:
         effects: list[Effect] = []
         for node in sorted(nodes):
             tokens = self._steps.transcript(self._transcribed.get(node, 0))
@@ -475,7 +489,7 @@ class Session:
         """End the session everywhere. The hops of a chat learn its last tokens first, so that they can cache its answer."""
         cacheable = self._steps.chat and self._steps.begun and all(each.exact for each in self.recoveries)
         nodes = self._current.nodes if cacheable and not (self._current.swaps or self._current.dead) else ()
-        return [*self._tell_tokens(filter(self._replicas.follows_turns, nodes)), *self._ends(self._touched)]
+        return [*self._send_transcripts(filter(self._replicas.follows_turns, nodes)), *self._ends(self._touched)]
 
     def _ends(self, nodes: Iterable[NodeId]) -> list[Effect]:
         nodes = list(nodes)
@@ -567,7 +581,7 @@ class Session:
         void = Void(self.session, attempt.number, seq)
         return [Send(node, void) for node in sorted(attempt.nodes) if self._liveness.reached(node)]
 
-    def _onward(self, now: float) -> list[Effect]:
+    def _next_token(self, now: float) -> list[Effect]:
         """Request the next token, over the prepared route if it is ready."""
         prepared = self._prepared
         # A step that is still under way would win against the new route.
@@ -617,20 +631,24 @@ class Session:
     def _replace(self, bad: frozenset[NodeId], reason: str, reporter: NodeId, now: float) -> list[Effect]:
         found = self._replacements.around(self.route, bad, reason, reporter, now)
         if not found.missing:
-            begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._acked)
-            return [Failover(found.swaps, found.route, hedge=False), *begun]
+            return self._fail_over(found.route, found.swaps, now)
         older = [attempt for attempt in self._attempts.values() if not attempt.dead]
         if older:  # fall back to a slow route that still runs
             self._current = older[-1]
             self._progress(now)
             # Hops that saw a later attempt no longer report on this one. Re-send it if a loss is likely.
-            return self._again(now) if self._current.nodes & self._refused else self._pump(now)
+            return self._resend(now) if self._current.nodes & self._refused else self._pump(now)
         if self._replacements.full(self.route, bad, now):
             return self._all_full(bad, reason, found.missing, now)
         if any(self._replicas.pending(layers) for layers in found.missing):
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
         return self._fail(StageUnavailable(list(found.missing)))
+
+    def _fail_over(self, route: Route, swaps: tuple[Swap, ...], now: float, *, hedge: bool = False) -> list[Effect]:
+        """Start an attempt over a changed route. As a ``hedge`` it runs beside the old one."""
+        begun = self._begin(route, chained(self._current.swaps, swaps), now, replayed=self._acked)
+        return [Failover(swaps, route, hedge=hedge), *begun]
 
     def _merge(self, full: Lost, now: float) -> list[Effect]:
         """Go on with one hop in place of those that follow each other at a node, since each takes the memory of all."""
@@ -665,11 +683,10 @@ class Session:
         found = self._replacements.around(self.route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
             self._stuck = None
-            begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._acked)
-            return [Failover(found.swaps, found.route, hedge=False), *begun]
+            return self._fail_over(found.route, found.swaps, now)
         if now >= stuck.until:
             return self._fail(self._unavailable(found.missing, stuck.bad, now, pending=True))
-        self._stuck = _Stuck(stuck.bad, stuck.reason, stuck.until, now + RETRY_S)
+        self._stuck = replace(stuck, again_at=now + RETRY_S)
         return []
 
     def _unavailable(
@@ -700,7 +717,7 @@ class Session:
             return self._hedge(quiet, "silent", now)
         hop, before = self._current.held_up()
         if hop is None:
-            return self._again(now)
+            return self._resend(now)
         phase = self._current.phase(hop)
         if phase is Phase.NEEDING and self._hedge_timer.first:
             return []  # it repeats its Need by itself
@@ -717,9 +734,9 @@ class Session:
             if around:
                 return around
         self._resent = True
-        return self._again(now)
+        return self._resend(now)
 
-    def _again(self, now: float) -> list[Effect]:
+    def _resend(self, now: float) -> list[Effect]:
         """Re-send a lost step over the same route as a new attempt."""
         old = self._current
         old.dead = True
@@ -734,8 +751,7 @@ class Session:
         if found is None:
             return []
         self.hedges += 1
-        begun = self._begin(found.route, chained(self._current.swaps, found.swaps), now, replayed=self._acked)
-        return [Failover(found.swaps, found.route, hedge=True), *begun]
+        return self._fail_over(found.route, found.swaps, now, hedge=True)
 
     # --- time ---------------------------------------------------------------------------------------------------------
 
@@ -746,9 +762,6 @@ class Session:
         """Rows under way or to be replayed, beside the one of a plain step."""
         under_way = min(self._current.unacked[-1].end, len(self.ids)) - self._acked if self._current.unacked else 0
         return max(0, under_way - 1) + self._current.replayed
-
-    def _live_nodes(self) -> set[NodeId]:
-        return {node for attempt in self._attempts.values() if not attempt.dead for node in attempt.nodes}
 
     @property
     def _ends_at(self) -> float:
