@@ -27,7 +27,7 @@ from meshd.config import Config, load
 from meshd.copies.disk import FOLDER as CACHE_FOLDER
 from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Roster
-from meshd.errors import MeshdError, UsageError
+from meshd.errors import MeshdError, UsageError, leaf_error
 from meshd.eventlog import EventLog, LineFormatter, takes
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
@@ -130,23 +130,12 @@ def _runs(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
                 forget_installed()
                 following = trio.run(_run, folder, argv, following, copy)
         except (Exception, BaseExceptionGroup) as caught:
-            error = _only_error(caught) if isinstance(caught, BaseExceptionGroup) else None
+            error = leaf_error(caught) if isinstance(caught, BaseExceptionGroup) else None
             copy.write(f"meshd: ended by {error or caught!r}")
             if error is None:
                 raise
             raise error from None
     return following
-
-
-def _only_error(group: BaseExceptionGroup[BaseException]) -> MeshdError | None:
-    """Return the MeshdError that ended the daemon; None if the group holds other errors."""
-    ours, rest = group.split(MeshdError)
-    if ours is None or rest is not None:
-        return None
-    leaf: BaseException = ours
-    while isinstance(leaf, BaseExceptionGroup):
-        leaf = leaf.exceptions[0]
-    return leaf if isinstance(leaf, MeshdError) else None
 
 
 async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: LogCopy) -> NextRun | None:

@@ -318,3 +318,14 @@ class DoesNotFit(LocalError):
     """A range exceeds this node's memory; the message gives the excess in MB."""
 
     code = "does_not_fit"
+
+
+def leaf_error(error: BaseException) -> MeshdError | None:
+    """Return the MeshdError in an exception, unwrapping nurseries' exception groups. None if it holds other errors too."""
+    if isinstance(error, MeshdError):
+        return error
+    if isinstance(error, BaseExceptionGroup):
+        leaves = [leaf_error(inner) for inner in error.exceptions]
+        if all(leaf is not None for leaf in leaves):
+            return leaves[0]
+    return None

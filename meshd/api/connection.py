@@ -32,13 +32,12 @@ from meshd.api.message import (
     Response,
     dump_json,
     error_response,
-    leaf_error,
     request_id,
     split_target,
     with_defaults,
 )
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, are_events
-from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout
+from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout, leaf_error
 from meshd.links.transport import SocketTransport
 from meshd.system.socket_owner import Address, socket_owner
 from meshd.vocabulary import MB

@@ -16,6 +16,7 @@ from itertools import pairwise
 
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.directory import Directory, Member
+from meshd.routing.candidates import missing
 from meshd.vocabulary import LayerRange, ModelSpec, NodeStatus
 
 
@@ -51,19 +52,6 @@ def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
             found[-1] = LayerRange(found[-1].start, segment.layers.end)
         else:
             found.append(segment.layers)
-    return found
-
-
-def missing(held: Iterable[LayerRange], num_layers: int) -> list[LayerRange]:
-    """What `covered` leaves out of ``0..num_layers``."""
-    found: list[LayerRange] = []
-    at = 0
-    for layers in held:
-        if at < min(layers.start, num_layers):
-            found.append(LayerRange(at, min(layers.start, num_layers)))
-        at = max(at, layers.end)
-    if at < num_layers:
-        found.append(LayerRange(at, num_layers))
     return found
 
 
@@ -122,7 +110,7 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
         num_layers = max((member.advert.offer.num_layers for member in serving), default=0)
     held = segments([member.advert.offer.layers for member in holders if member.advert.offer.layers is not None])
     whole = covered(held)
-    gaps = tuple(missing(whole, num_layers))
+    gaps = tuple(missing(whole, LayerRange(0, num_layers))) if num_layers else ()
     movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
     idle = bool(gaps) and any(each.idle for each in movable)
     task = max((member.advert.offer.task for member in serving), default="")

@@ -25,7 +25,7 @@ from meshd.api.budget import Budget
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
-from meshd.api.message import Headers, Request, Response, Writer, error_response, leaf_error
+from meshd.api.message import Headers, Request, Response, Writer, error_response
 from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
 from meshd.chain.session import PAUSED_S
@@ -41,6 +41,7 @@ from meshd.errors import (
     NotReady,
     PeerError,
     UnsupportedParameter,
+    leaf_error,
 )
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream

@@ -159,17 +159,6 @@ def error_response(error: MeshdError, *, beside: Mapping[str, Any] = MappingProx
     return json_response({**beside, "error": error.json()}, status=error.status, headers=headers)
 
 
-def leaf_error(error: BaseException) -> MeshdError | None:
-    """Return the MeshdError in an exception, unwrapping nurseries' exception groups."""
-    if isinstance(error, MeshdError):
-        return error
-    if isinstance(error, BaseExceptionGroup):
-        leaves = [leaf_error(inner) for inner in error.exceptions]
-        if all(leaf is not None for leaf in leaves):
-            return leaves[0]
-    return None
-
-
 def with_defaults(headers: Iterable[tuple[str, str]], defaults: Headers = SECURITY_HEADERS) -> Headers:
     """The headers, and each default whose name they do not have."""
     own = tuple(headers)

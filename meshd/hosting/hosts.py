@@ -14,10 +14,19 @@ from typing import Final
 
 import trio
 
-from meshd.api.message import leaf_error
 from meshd.config import Config, model_name
 from meshd.directory import Directory, Roster, Verdict
-from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, ModelNotFound, StateError, UsageError
+from meshd.errors import (
+    BadFrame,
+    CallerError,
+    Conflict,
+    LocalError,
+    MeshdError,
+    ModelNotFound,
+    StateError,
+    UsageError,
+    leaf_error,
+)
 from meshd.eventlog import EventLog
 from meshd.hosting import kept_models
 from meshd.hosting.host import ModelHost

@@ -5,7 +5,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.api.coverage import covered, missing, segments
+from meshd.api.coverage import covered, segments
+from meshd.routing.candidates import missing
 from meshd.vocabulary import LayerRange
 
 LAYERS = 24
@@ -44,12 +45,12 @@ def test_segments_are_in_order_cut_at_every_end_and_nowhere_else(held: list[Laye
 @given(ranges)
 def test_covered_and_missing_divide_the_model(held: list[LayerRange]) -> None:
     have = covered(segments(held))
-    gaps = missing(have, LAYERS)
+    gaps = missing(have, LayerRange(0, LAYERS))
     layers = sorted(layer for each in [*have, *gaps] for layer in range(each.start, each.end))
     assert layers == list(range(LAYERS))
     assert all(a.end < b.start for a, b in pairwise(have))
 
 
 def test_what_is_held_beyond_the_model_leaves_no_gap_behind_it() -> None:
-    assert missing([LayerRange(40, 50)], 30) == [LayerRange(0, 30)]
-    assert missing([LayerRange(0, 50)], 30) == []
+    assert missing([LayerRange(40, 50)], LayerRange(0, 30)) == [LayerRange(0, 30)]
+    assert missing([LayerRange(0, 50)], LayerRange(0, 30)) == []

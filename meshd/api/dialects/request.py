@@ -85,11 +85,8 @@ def mapping(fields: Fields, name: str) -> Json | None:
 
 
 def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
-    """Return a list of objects; empty when absent."""
-    items = fields.get(name) if fields.given(name) else []
-    if not isinstance(items, list) or len(items) > most or not all(isinstance(item, dict) for item in items):
-        raise invalid(fields, name, f"a list of at most {most} objects")
-    return [Fields(item, f"{fields.param(name)}[{index}].") for index, item in enumerate(items)]
+    """`Fields.objects`, with the limit that most lists of a dialect have."""
+    return fields.objects(name, most)
 
 
 def plain_text(fields: Fields, name: str, notes: Notes, *kinds: str) -> str:

@@ -25,12 +25,11 @@ from meshd.api.message import (
     dump_json,
     error_response,
     json_response,
-    leaf_error,
     with_headers,
 )
 from meshd.api.notes import ignored_headers
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, is_comment
-from meshd.errors import BadFrame
+from meshd.errors import BadFrame, leaf_error
 
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, "/api/": ollama.ERRORS}
 _FIRST_TOKEN_MS: Final = re.compile(r"ttft;dur=([0-9]{1,9}\.[0-9])")

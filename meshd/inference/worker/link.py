@@ -11,14 +11,16 @@ from __future__ import annotations
 import contextlib
 import select
 import socket
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.errors import BadFrame
+from meshd.errors import BadFrame, EngineFailed, MeshdError
 from meshd.inference.engine import EngineHealth
 from meshd.inference.worker import framing
 from meshd.inference.worker.scheduler import Rate
@@ -141,6 +143,14 @@ class WorkerLink:
         while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(self._health())))):
             time.sleep(_HEARTBEAT_S)
         self._on_end()
+
+
+def for_daemon(error: Exception) -> MeshdError:
+    """The error that answers a failed call. One that is not ours also leaves its traceback in the daemon's log."""
+    if isinstance(error, MeshdError):
+        return error
+    traceback.print_exception(error, file=sys.stderr)
+    return EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
 
 
 # --- health -----------------------------------------------------------------------------------------------------------

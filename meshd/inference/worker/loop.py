@@ -23,21 +23,11 @@ from dataclasses import dataclass, field
 from typing import Protocol, cast
 
 from meshd import system
-from meshd.errors import (
-    BadFrame,
-    BadTensor,
-    Busy,
-    ContextLengthExceeded,
-    EngineFailed,
-    MeshdError,
-    NeedRows,
-    PeerError,
-    RangeNotHeld,
-)
+from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
 from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
 from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, for_daemon
 from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
@@ -402,10 +392,7 @@ class Loop:
             self._vitals.busy += 1
         else:
             self._vitals.failed += 1
-        if not isinstance(error, MeshdError):
-            traceback.print_exception(error, file=sys.stderr)
-            error = EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
-        self._answers.fail(number, error)
+        self._answers.fail(number, for_daemon(error))
 
     # --- one step ahead ---------------------------------------------------------------------------------------------
 

@@ -6,18 +6,16 @@ it. Invariants: every call gets exactly one answer, and a withdrawn one is dropp
 
 from __future__ import annotations
 
-import sys
-import traceback
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, runtime_checkable
 
 from meshd import system
-from meshd.errors import CallerError, EngineFailed, MeshdError
+from meshd.errors import CallerError, MeshdError
 from meshd.inference.pooling import PoolInputs, TokenInput
 from meshd.inference.worker import messages
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 
 _IDLE_TURN_S: Final = 0.25  # an idle loop turns this often, so that its tick moves
 _REST_TURNS: Final = 40
@@ -116,7 +114,4 @@ class PoolingLoop:
 
     def _fail(self, number: int, error: Exception) -> None:
         self._vitals.failed += 1
-        if not isinstance(error, MeshdError):
-            traceback.print_exception(error, file=sys.stderr)
-            error = EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
-        self._link.fail(number, error)
+        self._link.fail(number, for_daemon(error))

@@ -14,9 +14,9 @@ from urllib.parse import parse_qsl
 
 import trio
 
-from meshd.api.message import Headers, Request, error_response, leaf_error
+from meshd.api.message import Headers, Request, error_response
 from meshd.daemon import Daemon
-from meshd.errors import MeshdError
+from meshd.errors import MeshdError, leaf_error
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from tests.rooms import chat_ids
