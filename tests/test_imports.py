@@ -24,7 +24,8 @@ PURE = [
         "gossip.": "member state membership failure_detector window_detector dissemination refutation core"
         " sightings sites beacons.messages",
         "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
-        "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast",
+        "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast"
+        " effects room_view",
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",
         "chain.": "context places messages session steps timing hop hops recovery request transcript guide"

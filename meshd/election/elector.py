@@ -22,157 +22,18 @@ from enum import Enum, auto
 from random import Random
 from typing import Final
 
-from meshd.election.assign import Decision, counts, fits, order, too_small
+from meshd.election.assign import Decision, counts, fits, too_small
 from meshd.election.budget import Footprint
 from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
-from meshd.election.layout import EMPTY, Layout, is_exclusive
+from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
+from meshd.election.layout import EMPTY, Layout
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.planner import plan
 from meshd.election.rebalance import Move, best_move, still_worth
+from meshd.election.room_view import ALONE, RoomView, ViewHistory
 from meshd.election.settings import ElectionSettings
-from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId
-
-# --- the room as the elector sees it ----------------------------------------------------------------------------------
-# Tracks two durations that adverts lack: how long a free node has claimed nothing, and how long a load has stalled. Past its
-# limit, each is ignored.
-
-
-@dataclass(frozen=True, slots=True)
-class Surroundings:
-    """What one model's election must know of the others. The default is a room without any.
-
-    ``spare_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
-    ``wanted_back``: the owner's programs need the memory.
-    """
-
-    layout: Layout = EMPTY
-    spare_bytes: int = 0
-    busy: bool = False
-    wanted_back: bool = False
-
-
-ALONE: Final = Surroundings()
-
-
-@dataclass(frozen=True, slots=True)
-class RoomView:
-    """The adverts of all alive or suspect nodes, including this one, and the locally admitted and suspect ids.
-
-    ``leaving``: the nodes that drain or have left on purpose.
-    """
-
-    adverts: tuple[Advert, ...]
-    admitted: frozenset[NodeId] = frozenset()
-    suspects: frozenset[NodeId] = frozenset()
-    leaving: frozenset[NodeId] = frozenset()
-    surroundings: Surroundings = ALONE
-    allowance_s: float = 0.0  # for the furthest member: its objection to a claim takes that much longer
-
-
-class ViewHistory:
-    """The newest `RoomView` of one model, with its history."""
-
-    def __init__(self, me: NodeId, digest: str, settings: ElectionSettings) -> None:
-        self._me, self._digest, self._settings = me, digest, settings
-        self._adverts: dict[NodeId, Advert] = {}
-        self._admitted: frozenset[NodeId] = frozenset()
-        self._free_since: dict[NodeId, float] = {}
-        self._load_since: dict[NodeId, tuple[Loading, float]] = {}
-        self.mine: Advert | None = None
-        self.suspects: frozenset[NodeId] = frozenset()
-        self.allowance_s = 0.0
-
-    def see(self, view: RoomView, now: float) -> bool:
-        """Store a view. True if a node joined or left, or a peer changed range."""
-        before = {key: advert.offer.layers for key, advert in self._adverts.items()}
-        was = self.mine is not None, self.shares
-        self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
-        self._adverts = {
-            a.node_id: a for a in view.adverts if a.node_id != self._me and a.may_hold(self._digest) and not a.draining
-        }
-        self._admitted, self.suspects, self.allowance_s = view.admitted, view.suspects, view.allowance_s
-        free = [key for key, a in self._adverts.items() if is_exclusive(a) and a.offer.assigned is None]
-        self._free_since = {key: self._free_since.get(key, now) for key in free}
-        loads = {key: a.offer.loading for key, a in self._adverts.items() if a.offer.loading is not None}
-        self._load_since = {
-            key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
-            for key, loading in loads.items()
-        }
-        return was != (self.mine is not None, self.shares) or before != {
-            key: advert.offer.layers for key, advert in self._adverts.items()
-        }
-
-    @property
-    def present(self) -> frozenset[NodeId]:
-        return frozenset(self._adverts)
-
-    @property
-    def shares(self) -> bool:
-        """Whether this node shares its memory among models."""
-        return self.mine is not None and not is_exclusive(self.mine)
-
-    @property
-    def exclusive(self) -> frozenset[NodeId]:
-        return frozenset(a.node_id for a in (*self._adverts.values(), self.mine) if a and is_exclusive(a))
-
-    @property
-    def alike(self) -> bool:
-        """Whether every peer with layers has this node's arithmetic."""
-        ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
-        return len(ariths) <= 1
-
-    def device(self, layers: LayerRange | None) -> Participant:
-        """This node as a device that holds ``layers``."""
-        assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
-        return replace(Participant.of(self.mine), layers=layers)
-
-    def replicas(self) -> dict[NodeId, LayerRange]:
-        """Return the ranges of admitted peers that are not suspect."""
-        return {
-            key: a.offer.layers
-            for key, a in sorted(self._adverts.items())
-            if a.offer.layers is not None
-            and a.offer.layers == a.offer.assigned
-            and a.offer.digest == self._digest
-            and key in self._admitted
-            and key not in self.suspects
-        }
-
-    def served(self) -> list[LayerRange]:
-        """Return the peers' current ranges, admitted or not."""
-        return [
-            a.offer.layers
-            for a in self._adverts.values()
-            if a.offer.layers is not None and a.offer.digest == self._digest
-        ]
-
-    def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
-        """Return the peers with their expected ranges: held, loading, or claimed with priority over this node."""
-        claimed = {claim.node_id: claim for claim in claims}
-        mine = (not started, moving, *order(self.device(None), self._settings))
-        found: list[Participant] = []
-        for key, advert in sorted(self._adverts.items()):
-            kept = advert.offer.layers if advert.offer.loading else advert.offer.assigned
-            device = replace(Participant.of(advert), layers=self._loading(key, now) or kept)
-            claim = claimed.get(key)
-            if claim is not None:
-                theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
-                if theirs < mine and claim.layers is not None:
-                    device = replace(device, layers=claim.layers)
-            elif device.layers is None and now - self._free_since.get(key, now) >= self._settings.idle_s:
-                continue
-            found.append(device)
-        return found
-
-    def _loading(self, key: NodeId, now: float) -> LayerRange | None:
-        loading, since = self._load_since.get(key, (None, now))
-        if loading is None or loading.stage == "claimed" or now - since >= self._settings.stalled_s:
-            return None
-        return loading.layers
-
-
-# --- the elector ------------------------------------------------------------------------------------------------------
+from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
@@ -191,53 +52,6 @@ class ReplicaState(Enum):
     SERVING = auto()
     MOVING = auto()  # it serves, and is on its way to other layers
     LEAVING = auto()  # it serves only the answers that have begun, and then frees the memory
-
-
-@dataclass(frozen=True, slots=True)
-class SendClaim:
-    """Spread this claim as a rumour."""
-
-    claim: Claim
-
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """Fetch, load and prove this range; report `progressed`, then `loaded` or `failed`. ``beside``: keep serving the old.
-
-    A range inside the one that is held is only a smaller offer of the same worker: it takes the old one's place at once, and no
-    `Drop` follows.
-    """
-
-    layers: LayerRange
-    beside: bool
-    why: str
-
-
-@dataclass(frozen=True, slots=True)
-class Drop:
-    """Stop serving this range: hand its sessions over, unload, report `dropped`. ``for_good``: no other takes its place."""
-
-    layers: LayerRange
-    for_good: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class AskHold:
-    """Send this request over the link; an unreachable peer is simply no answer."""
-
-    peer: NodeId
-    request: HoldRequest
-
-
-@dataclass(frozen=True, slots=True)
-class AnswerHold:
-    """Send this answer over the link."""
-
-    peer: NodeId
-    answer: HoldAnswer
-
-
-Effect = SendClaim | Load | Drop | AskHold | AnswerHold
 
 
 @dataclass(slots=True)
@@ -281,23 +95,25 @@ class Elector:
         worker_bytes: int = 0,
     ) -> None:
         self.me = me
-        self.held: LayerRange | None = None
-        self.decision = Decision(None, "settling")
+        self.held: LayerRange | None = None  # the layers that this node serves
+        self.decision = Decision(None, "settling")  # the latest one, with its reason
         self._spec, self._sizes, self._settings = spec, Sizes(spec, settings.stride), settings
         self.retry_at = now  # after a load that failed, the room should plan without this node until then
         self._footprint = Footprint(spec, settings.stride, worker_bytes)
         self._around, self._planned = ALONE, (EMPTY, EMPTY)  # the latter: the last layout, and its plan
         self._rng, self._epoch = rng, epoch
         self._pinned, self._resume = pinned, resume
+        # Those of other nodes, and the holds that this node has promised.
         self._claims, self._grants = ClaimBook(settings), Grants(settings.hold_s)
         self._watch = ViewHistory(me, spec.digest, settings)
+        # Nothing is decided before, so that the room can be heard.
         self._settled_at = now if pinned else now + settings.settle_s
-        self._consider_at = self._settled_at
-        self._cool_at = now
-        self._task: _Task | None = None
+        self._consider_at = self._settled_at  # when the next decision is due
+        self._cool_at = now  # no move begins before
+        self._task: _Task | None = None  # None at rest
         self._left: LayerRange | None = None  # what a move gave up, to return to
         self._loaded: LayerRange | None = None  # what the serving engine has in memory: more than it offers, at times
-        self._next_ask = 0
+        self._next_ask = 0  # numbers the requests for holds
 
     @property
     def taking(self) -> tuple[LayerRange, str, float] | None:

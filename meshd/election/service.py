@@ -17,21 +17,10 @@ from meshd.directory import Directory, Member, Roster, allowance_s
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
 from meshd.election.capacity import uncut_note
 from meshd.election.claims import Claim
-from meshd.election.elector import (
-    ALONE,
-    YIELD,
-    AnswerHold,
-    AskHold,
-    Drop,
-    Effect,
-    Elector,
-    Load,
-    ReplicaState,
-    RoomView,
-    SendClaim,
-    Surroundings,
-)
+from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
+from meshd.election.elector import YIELD, Elector, ReplicaState
 from meshd.election.messages import HoldAnswer, HoldRequest
+from meshd.election.room_view import ALONE, RoomView, Surroundings
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog

@@ -17,8 +17,9 @@ from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.budget import budget_bytes, kv_shares, unused_bytes
 from meshd.election.capacity import Sizes
-from meshd.election.elector import Elector, ReplicaState, Surroundings
+from meshd.election.elector import Elector, ReplicaState
 from meshd.election.layout import EMPTY, Layout
+from meshd.election.room_view import Surroundings
 from meshd.election.service import ElectionService
 from meshd.election.settings import ElectionSettings
 from meshd.eventlog import EventLog

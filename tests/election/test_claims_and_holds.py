@@ -12,8 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
-from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
+from meshd.election.elector import Elector
 from meshd.election.messages import HoldAnswer, HoldRequest
+from meshd.election.room_view import RoomView
 from meshd.election.settings import ElectionSettings
 from meshd.errors import BadFrame
 from meshd.links.interface import Message

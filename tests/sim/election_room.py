@@ -14,7 +14,9 @@ from random import Random
 
 from meshd.election.assign import counts
 from meshd.election.claims import Claim
-from meshd.election.elector import AnswerHold, AskHold, Drop, Effect, Elector, Load, RoomView, SendClaim
+from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
+from meshd.election.elector import Elector
+from meshd.election.room_view import RoomView
 from meshd.election.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
 from tests.election.specs import advert, node

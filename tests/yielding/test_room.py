@@ -6,8 +6,10 @@ import pytest
 
 from meshd.chain.affinity import goes_back
 from meshd.chain.recovery import DirectoryReplicas, ReplacementPolicy
-from meshd.election.elector import YIELD, AskHold, Drop, Load, RoomView, Surroundings
+from meshd.election.effects import AskHold, Drop, Load
+from meshd.election.elector import YIELD
 from meshd.election.messages import HoldAnswer, HoldRequest
+from meshd.election.room_view import RoomView, Surroundings
 from meshd.routing.bandit import BanditPlanner
 from meshd.vocabulary import Health, Hop, LayerRange
 from tests.election import test_claims_and_holds as elections

@@ -1,0 +1,152 @@
+"""The room as one model's elector sees it. Pure.
+
+It tracks two durations that adverts lack: how long a free node has claimed nothing, and how long a load has stalled. Past its
+limit, each is ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from meshd.election.assign import order
+from meshd.election.capacity import Participant
+from meshd.election.claims import Claim
+from meshd.election.layout import EMPTY, Layout, is_exclusive
+from meshd.election.settings import ElectionSettings
+from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What one model's election must know of the others. The default is a room without any.
+
+    ``spare_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
+    ``wanted_back``: the owner's programs need the memory.
+    """
+
+    layout: Layout = EMPTY
+    spare_bytes: int = 0
+    busy: bool = False
+    wanted_back: bool = False
+
+
+ALONE: Final = Surroundings()
+
+
+@dataclass(frozen=True, slots=True)
+class RoomView:
+    """The adverts of all alive or suspect nodes, including this one, and the locally admitted and suspect ids.
+
+    ``leaving``: the nodes that drain or have left on purpose.
+    """
+
+    adverts: tuple[Advert, ...]
+    admitted: frozenset[NodeId] = frozenset()
+    suspects: frozenset[NodeId] = frozenset()
+    leaving: frozenset[NodeId] = frozenset()
+    surroundings: Surroundings = ALONE
+    allowance_s: float = 0.0  # for the furthest member: its objection to a claim takes that much longer
+
+
+class ViewHistory:
+    """The newest `RoomView` of one model, with its history."""
+
+    def __init__(self, me: NodeId, digest: str, settings: ElectionSettings) -> None:
+        self._me, self._digest, self._settings = me, digest, settings
+        self._adverts: dict[NodeId, Advert] = {}
+        self._admitted: frozenset[NodeId] = frozenset()
+        self._free_since: dict[NodeId, float] = {}
+        self._load_since: dict[NodeId, tuple[Loading, float]] = {}
+        self.mine: Advert | None = None
+        self.suspects: frozenset[NodeId] = frozenset()
+        self.allowance_s = 0.0
+
+    def see(self, view: RoomView, now: float) -> bool:
+        """Store a view. True if a node joined or left, or a peer changed range."""
+        before = {key: advert.offer.layers for key, advert in self._adverts.items()}
+        was = self.mine is not None, self.shares
+        self.mine = next((a for a in view.adverts if a.node_id == self._me), None)
+        self._adverts = {
+            a.node_id: a for a in view.adverts if a.node_id != self._me and a.may_hold(self._digest) and not a.draining
+        }
+        self._admitted, self.suspects, self.allowance_s = view.admitted, view.suspects, view.allowance_s
+        free = [key for key, a in self._adverts.items() if is_exclusive(a) and a.offer.assigned is None]
+        self._free_since = {key: self._free_since.get(key, now) for key in free}
+        loads = {key: a.offer.loading for key, a in self._adverts.items() if a.offer.loading is not None}
+        self._load_since = {
+            key: known if (known := self._load_since.get(key)) and known[0] == loading else (loading, now)
+            for key, loading in loads.items()
+        }
+        return was != (self.mine is not None, self.shares) or before != {
+            key: advert.offer.layers for key, advert in self._adverts.items()
+        }
+
+    @property
+    def present(self) -> frozenset[NodeId]:
+        return frozenset(self._adverts)
+
+    @property
+    def shares(self) -> bool:
+        """Whether this node shares its memory among models."""
+        return self.mine is not None and not is_exclusive(self.mine)
+
+    @property
+    def exclusive(self) -> frozenset[NodeId]:
+        return frozenset(a.node_id for a in (*self._adverts.values(), self.mine) if a and is_exclusive(a))
+
+    @property
+    def alike(self) -> bool:
+        """Whether every peer with layers has this node's arithmetic."""
+        ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
+        return len(ariths) <= 1
+
+    def device(self, layers: LayerRange | None) -> Participant:
+        """This node as a device that holds ``layers``."""
+        assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
+        return replace(Participant.of(self.mine), layers=layers)
+
+    def replicas(self) -> dict[NodeId, LayerRange]:
+        """Return the ranges of admitted peers that are not suspect."""
+        return {
+            key: a.offer.layers
+            for key, a in sorted(self._adverts.items())
+            if a.offer.layers is not None
+            and a.offer.layers == a.offer.assigned
+            and a.offer.digest == self._digest
+            and key in self._admitted
+            and key not in self.suspects
+        }
+
+    def served(self) -> list[LayerRange]:
+        """Return the peers' current ranges, admitted or not."""
+        return [
+            a.offer.layers
+            for a in self._adverts.values()
+            if a.offer.layers is not None and a.offer.digest == self._digest
+        ]
+
+    def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
+        """Return the peers with their expected ranges: held, loading, or claimed with priority over this node."""
+        claimed = {claim.node_id: claim for claim in claims}
+        mine = (not started, moving, *order(self.device(None), self._settings))
+        found: list[Participant] = []
+        for key, advert in sorted(self._adverts.items()):
+            kept = advert.offer.layers if advert.offer.loading else advert.offer.assigned
+            device = replace(Participant.of(advert), layers=self._loading(key, now) or kept)
+            claim = claimed.get(key)
+            if claim is not None:
+                theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))
+                if theirs < mine and claim.layers is not None:
+                    device = replace(device, layers=claim.layers)
+            elif device.layers is None and now - self._free_since.get(key, now) >= self._settings.idle_s:
+                continue
+            found.append(device)
+        return found
+
+    def _loading(self, key: NodeId, now: float) -> LayerRange | None:
+        loading, since = self._load_since.get(key, (None, now))
+        if loading is None or loading.stage == "claimed" or now - since >= self._settings.stalled_s:
+            return None
+        return loading.layers
