@@ -193,6 +193,8 @@ class Daemon:
         self.config, self.nursery, self._sockets = config, nursery, sockets
         self.stopping = False  # a stop signal arrived
         self._argv, self.next_config = argv, config
+
+        # The node itself, and what all of its models share.
         self.store = ModelStore(config.store)
         self.planner = BanditPlanner(
             explore_share=config.route_explore_share,
@@ -219,6 +221,7 @@ class Daemon:
             mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
         )
 
+        # The models. Each has a host with services of its own.
         def host_of(own: Config) -> ModelHost:
             host = ModelHost(
                 *common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory, disk=self.disk_cache
@@ -246,6 +249,8 @@ class Daemon:
             disk=self.disk_cache,
             yielding=self.yielding,
         )
+
+        # What members do together: invites, the list of models, upgrades, logs and orders.
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
@@ -273,7 +278,6 @@ class Daemon:
             fetcher=fetcher,
         )
         models = RoomModels(self.node, self.room_list, follower, editor, config=config)
-        routes = [*self.invite_api.routes(), *ModelRoutes(self.hosts, follower, editor, models).routes()]
         self.upgrades = UpgradeService(
             *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
         )
@@ -281,8 +285,12 @@ class Daemon:
         self.devices = DeviceControl(
             roster, self.network.links, self.node, config=config, restart=partial(self.invite_api.start_over, anew=True)
         )
+
+        # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
-        routes += [*logs.routes(), *self.devices.routes(), *search.routes(), *PdfRoute().routes()]
+        model_routes = ModelRoutes(self.hosts, follower, editor, models)
+        providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute()
+        routes = [route for provider in providers for route in provider.routes()]
         self.app = App(self.node, more_routes=routes, on_demand=models)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)

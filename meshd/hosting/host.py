@@ -63,16 +63,16 @@ class ModelHost:
     ) -> None:
         self._room, self._log, self.config = room, log, config
         self.began = trio.current_time()
-        self.usage = ModelUsage(self.began)
-        self.residence: Residence | None = None
+        self.usage = ModelUsage(self.began)  # its requests, from which the demand for it follows
+        self.residence: Residence | None = None  # what the advert says about loading on demand
         self.age_s: float | None = None  # see `Offer`
         self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
-        self.closing = False
+        self.closing = False  # it takes no more work
         self.closed = trio.Event()
-        self._scope = trio.CancelScope()
-        self._requests: list[trio.CancelScope] = []
+        self._scope = trio.CancelScope()  # of its services
+        self._requests: list[trio.CancelScope] = []  # those of running requests and streams; `close` cancels them
 
-        self.roster = Roster(room.self_id)
+        self.roster = Roster(room.self_id)  # this model's view of the room
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)

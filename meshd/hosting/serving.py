@@ -64,20 +64,20 @@ class ServingService:
         self._roster, self._log, self._links = roster, log, links
         self._config, self._epoch, self.served = config, epoch, served
         self._fetcher, self._admission, self._hand_over = fetcher, admission, hand_over
-        self.placement = on_processor(config)
+        self.placement = on_processor(config)  # the device that computes, and its capacity
         self._store = ModelStore(config.store)
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
         self._memory, self._busy = memory, busy
         self.replica: Replica | None = None  # once the model is found
-        self._trouble = ""
+        self._trouble = ""  # why the model is not found yet
         self._meet_from = 0.0  # earliest time to request the model from neighbours
         self.refusal = ""  # why it has stopped for good
         self.spare = False  # it has stopped, but its memory is there for the room's next model
         self.warnings: tuple[str, ...] = ()
         self.pull: tuple[str, float] | None = None  # the stage and progress of a running pull
-        self._found = trio.Event()
+        self._found = trio.Event()  # set once ``served`` has the model
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
 
     @property

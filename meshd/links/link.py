@@ -289,28 +289,29 @@ class PeerLink:
         early: Iterable[Event] = (),
         timing: LinkTiming | None = None,
     ) -> None:
-        self.run_id = run_id
+        self.run_id = run_id  # names the peer's process, so that a restart is noticed
         self.host = host
         self.bypassed = False  # a connection to a better address was tried
+        # Dials the second connection, for large transfers.
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
         self.when_stuck: Callable[[], None] = _nothing
         self._peer = peer
         self._transport = transport_of(transport)
         self.mux = mux  # also for this link's streams, as `room` is
-        self._accept = accept
-        self._early = list(early)
+        self._accept = accept  # takes each stream that the peer opens
+        self._early = list(early)  # events that arrived with the handshake
         self._timing = timing or LinkTiming()
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
         self._least_rtt_s: float | None = None
-        self._watchers = 0
+        self._watchers = 0  # while there are any, pings are frequent and silence ends the link sooner
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
-        self._nonce = 0
-        self._sent_at: dict[int, float] = {}
-        self._goaway: str | None = None
-        self._reason: str | None = None
+        self._nonce = 0  # numbers the pings
+        self._sent_at: dict[int, float] = {}  # unanswered pings, by nonce
+        self._goaway: str | None = None  # why no new streams may be opened
+        self._reason: str | None = None  # why it is closed; None while it is open
         self._closed = trio.Event()
         self._scope = trio.CancelScope()
         self._output = trio.lowlevel.ParkingLot()  # the writer, while nothing is left over

@@ -102,16 +102,17 @@ class Loop:
         self._stage = stage
         self._answers = answers
         self._context = config.context
-        self._prefill_rows = config.prefill_rows
-        self._ms_64 = ms_64
+        self._prefill_rows = config.prefill_rows  # the most prompt rows in one tick
+        self._ms_64 = ms_64  # what 64 prompt rows take, as a moving average
         self._fewest_rows = fewest_rows
         self._vitals = vitals
         self._clock = clock
-        self._ends = stage.num_layers
+        self._ends = stage.num_layers  # a run that ends there draws tokens
         self._codec = codec
         self._sampler = sampler
+        # The model's own draft head.
         self._drafter = cast(DraftingStage, stage).drafter if config.draft_head_leaves else None
-        self._drafter_leaves = config.draft_head_leaves
+        self._drafter_leaves = config.draft_head_leaves  # tokens of context that the head must leave
         self._batcher: Batcher[int] = Batcher(
             BatchLimits(
                 max_batch=config.max_batch,
@@ -120,13 +121,14 @@ class Loop:
                 max_queue=config.max_queue,
             )
         )
-        self._window = BatchWindow()
+        self._window = BatchWindow()  # how long to wait for other decoders
         self._most_bytes = 0  # peak session memory since the last trim
-        self._runs: dict[int, _Running] = {}
+        self._runs: dict[int, _Running] = {}  # those in progress, by the number of their call
         self._drawn: _Running | None = None  # the last run of this turn that was answered with one token
-        self._ahead: _Ahead | None = None
-        self._stateless: deque[WorkerCall] = deque()
-        self._facts = (config.digest, stage.arith)
+        self._ahead: _Ahead | None = None  # the step that was computed before it was asked for
+        self._stateless: deque[WorkerCall] = deque()  # calls without a session
+        self._facts = (config.digest, stage.arith)  # what a cached prefix must have been computed with
+        # 0 where a state cannot be cut at a prefix.
         self._prefix_bytes = config.prefix_bytes if stage.packs or stage.checkpoints else 0
         prefixes: PrefixCache[Prompt[State]] = PrefixCache(
             cache_budget(config.kv_budget_bytes, self._prefix_bytes), config.prefix_ttl_s
