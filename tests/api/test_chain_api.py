@@ -161,7 +161,7 @@ def test_a_resumed_stream_goes_on_where_the_other_broke_off(stop: list[str]) -> 
 
 @pytest.mark.parametrize("stop", [[], ["Nzz"], ["N"], ["vN"], ["\u00f6x"]])
 @pytest.mark.parametrize("raw", [b"n}jvN", "n}jv\u00f6".encode(), b"n}jv\xf0\x9f"])
-def test_who_lost_the_last_event_only_is_told_what_was_held_back(raw: bytes, stop: list[str]) -> None:
+def test_a_client_that_lost_only_the_last_event_gets_what_was_held_back(raw: bytes, stop: list[str]) -> None:
     with client(Rig(FakeChain(tuple(raw)))) as http:
         body = {"max_tokens": len(raw), "stop": stop}
         *pieces, whole = [json.loads(e) for e in events_of(ask(http, stream=True, **body).text)][1:]

@@ -50,7 +50,7 @@ from tests.fakes.links import FakeLinks, FakeNet, Inbound
         ("d2", (0, 4), False, False),
     ],
 )
-def test_who_holds_layers_must_have_proven_them_where_that_can_be_judged(
+def test_a_node_that_holds_layers_must_have_proven_them_where_that_can_be_judged(
     digest: str, layers: tuple[int, int] | None, admitted: bool | None, trusted: bool
 ) -> None:
     me = member(N1, "n1", (0, 30), digest="d1")
@@ -63,7 +63,7 @@ def test_an_entry_of_an_older_version_is_asked_last() -> None:
     assert entries(Directory(NodeId("f" * 32)).replace([old, new]), "d1") == [new, old]
 
 
-def test_who_names_no_model_is_not_answered_by_another_than_the_asked_nodes() -> None:
+def test_a_request_that_names_no_model_is_not_answered_by_another_than_the_asked_nodes() -> None:
     other = member(N2, "n2", (0, 4), digest="d2", admitted=None)
     assert entries(Directory(N1).replace([member(N1, "n1", (0, 30), digest="d1"), other]), "") == []
     assert entries(Directory(N1).replace([member(N1, "n1", None, digest=""), other]), "") == [other]
@@ -107,7 +107,7 @@ def test_what_a_peer_did_is_not_the_clients_affair(problem: PeerError) -> None:
     assert links.asked == [N2] * (2 if isinstance(problem, LinkLost) else 1)  # a link alone may have broken
 
 
-def test_that_there_is_no_other_entry_is_told_as_such() -> None:
+def test_the_error_says_when_there_is_no_other_entry() -> None:
     passer = RequestForwarder(Refusing(LinkLost("reset")), lambda: Directory(N1).replace([member(N1, "n1", None)]))  # type: ignore[arg-type]  # nobody is asked
 
     async def main() -> None:
@@ -327,7 +327,7 @@ class Gone:
         await trio.sleep_forever()
 
 
-def test_that_the_asked_node_is_gone_is_no_fault_of_the_entry() -> None:
+def test_the_loss_of_the_asked_node_is_no_fault_of_the_entry() -> None:
     head = {"method": "POST", "path": "/chain", "id": "r1", "tenant": "", "headers": {}}
     asked = Message("http", head, b'{"prompt": "hi", "max_tokens": 9, "stream": true}')
     with pytest.raises(LinkLost):

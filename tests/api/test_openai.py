@@ -238,7 +238,7 @@ def test_what_would_change_the_answer_is_refused_by_name(body: dict[str, Any], p
 
 @pytest.mark.parametrize("path", ["/chain", "/v1/completions"])
 @pytest.mark.parametrize(("body", "param"), UNSUPPORTED[:-2])  # but for the messages
-def test_so_it_is_wherever_one_asks(path: str, body: dict[str, Any], param: str) -> None:
+def test_every_endpoint_refuses_what_would_change_the_answer(path: str, body: dict[str, Any], param: str) -> None:
     rig = Rig(FakeChain(ids("ok")))
     with client(rig) as http:
         error = http.post(path, json={"prompt": "hi", **body}).json()["error"]
@@ -248,11 +248,11 @@ def test_so_it_is_wherever_one_asks(path: str, body: dict[str, Any], param: str)
 
 @pytest.mark.parametrize(("body", "param"), NOT_ON_CHAIN)
 def test_chain_refuses_what_only_the_openai_routes_have(body: dict[str, Any], param: str) -> None:
-    test_so_it_is_wherever_one_asks("/chain", body, param)
+    test_every_endpoint_refuses_what_would_change_the_answer("/chain", body, param)
 
 
 def test_a_text_completion_has_no_tools() -> None:
-    test_so_it_is_wherever_one_asks("/v1/completions", *NOT_ON_CHAIN[0])
+    test_every_endpoint_refuses_what_would_change_the_answer("/v1/completions", *NOT_ON_CHAIN[0])
 
 
 def test_what_changes_nothing_is_ignored() -> None:

@@ -18,7 +18,7 @@ REQUESTS = {
 }
 
 
-def test_company_changes_no_token_and_no_logit(smollm2_room: LocalRoom) -> None:
+def test_batching_changes_no_token_and_no_logit(smollm2_room: LocalRoom) -> None:
     def ask(name: str, answers: dict[str, tuple[list[int], float]]) -> None:
         with smollm2_room.client("n1") as client:
             answer: Mapping[str, Any] = client.post("/chain", {**REQUESTS[name], "route": ["n1", "n2"]})

@@ -49,7 +49,7 @@ def test_an_elected_node_says_why_it_holds_nothing(tight: LocalRoom) -> None:
     assert status["layers"] is None
 
 
-def test_its_neighbour_answers_at_once(tight: LocalRoom) -> None:
+def test_the_neighbour_of_a_node_that_is_too_small_answers_at_once(tight: LocalRoom) -> None:
     took_s = []
     for name in ("n1", "n2", "n1"):
         began = time.monotonic()

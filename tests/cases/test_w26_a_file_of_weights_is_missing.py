@@ -18,7 +18,7 @@ from tests.rooms import PATIENCE_S, noise, tried, until
 pytestmark = [pytest.mark.daemon, pytest.mark.torch]
 
 
-def test_it_is_refused_where_it_is_needed_and_only_there(tmp_path: Path) -> None:
+def test_a_missing_file_refuses_only_the_layers_that_need_it(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="needs the engine extra")
     from tests.inference.stage.checkpoints import reference
 

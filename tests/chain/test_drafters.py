@@ -147,7 +147,7 @@ def test_of_a_long_text_it_reads_at_least_a_third_of_its_context_and_never_more(
 
 
 @virtual
-async def test_it_follows_a_text_beyond_its_context_and_draws_for_the_true_positions():
+async def test_a_drafter_follows_a_text_beyond_its_context_and_draws_for_the_true_positions():
     drafter, runs, text = perfect(context=300), [], [i % 251 for i in range(1200)]
     submit = drafter.engine.submit
     drafter.engine.submit = lambda run, settle: runs.append(run) or submit(run, settle)

@@ -35,7 +35,7 @@ async def guessing_room(percent):
 
 @pytest.mark.parametrize("sampling", [Sampling(), Sampling(temperature=0.9, seed=7, logprobs=2)])
 @virtual
-async def test_it_draws_with_the_requests_noise_and_so_speeds_the_answer_up(sampling):
+async def test_a_draft_model_draws_with_the_requests_noise_and_so_speeds_the_answer_up(sampling):
     async with guessing_room(90) as room:
         plain = await room.ask(9, replace(REQUEST, sampling=sampling, drafts=False))
         out = await room.ask(9, replace(REQUEST, sampling=sampling))
@@ -68,7 +68,7 @@ async def test_the_death_of_a_stage_among_guesses_changes_nothing(victim):
 
 @pytest.mark.parametrize("fault", ["dies", "freezes"])
 @virtual
-async def test_its_death_only_slows_the_answer(fault):
+async def test_the_death_of_a_draft_model_only_slows_the_answer(fault):
     async with guessing_room(80) as room:
         engine = room.draft_engine
 

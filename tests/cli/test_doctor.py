@@ -129,6 +129,6 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
         ({}, "one answer: no faster"),
     ],
 )
-def test_it_says_what_speed_one_more_device_would_bring(more: dict, told: str) -> None:
+def test_doctor_says_what_speed_one_more_device_would_bring(more: dict, told: str) -> None:
     documents = Documents({}, peer("n1", [0, 30], **more), [], hive(nodes=1, replicas=1))
     assert speed.words(speed.in_room(documents))[0].startswith(told)

@@ -37,13 +37,13 @@ def run_with(monkeypatch):
 
 
 @pytest.mark.parametrize("devices", [("cpu", "cpu"), ("vulkan",)])
-def test_it_is_fetched_for_several_devices_or_a_gpu(run_with, capsys, devices):
+def test_the_sibling_is_fetched_for_several_devices_or_a_gpu(run_with, capsys, devices):
     assert run_with(devices) == ["smollm2-135m"]
     assert "fetching smollm2-135m" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("how", [{"draft": "off"}, {"offline": True}, {"stored": [SMALL]}, {"name": "org/unknown"}])
-def test_it_is_not_fetched_in_vain(run_with, capsys, how):
+def test_the_sibling_is_not_fetched_in_vain(run_with, capsys, how):
     assert run_with(("cpu", "cpu"), **how) == run_with(("cpu",)) == []
     assert not capsys.readouterr().err
 

@@ -16,7 +16,7 @@ COMMANDS = (["peers"], ["hive"], ["routes"], ["status"], ["doctor"], ["bench"], 
 
 
 @pytest.mark.parametrize("body", ["{}", "[]", '"x"'])
-def test_it_is_named_and_nothing_is_said_to_be_done(body: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_stranger_is_named_and_nothing_is_said_to_be_done(body: str, capsys: pytest.CaptureFixture[str]) -> None:
     with stranger(body.encode()) as url:
         asked = [*([*words, "--url", url] for words in COMMANDS), ["elect", "--seed", url]]
         for words in [*asked, ["wait", "--ready", "--timeout", "0", "--url", url]]:

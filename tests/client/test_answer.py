@@ -157,7 +157,7 @@ def test_an_old_word_about_the_room_is_asked_for_again_before_it_is_told() -> No
         one.next(3.6)
 
 
-def test_who_is_asked_again_and_is_gone_is_not_asked_for_ever() -> None:
+def test_an_entry_that_is_gone_when_asked_again_is_not_asked_for_ever() -> None:
     one, _ = answer(2, patience_s=0.0)
     posted(one)
     one.refused(503, GONE, 0.0)

@@ -251,7 +251,7 @@ def test_what_is_fine_is_not_found() -> None:
     assert quiet == ([],) * len(quiet)
 
 
-def test_who_is_barred_is_not_broken() -> None:
+def test_a_barred_node_is_not_broken() -> None:
     barred = hive(not_admitted=[{"name": "n2", "reason": BARRED}])
     assert findings(changed(1, admitted=False, admission=BARRED), of=barred) == []
 

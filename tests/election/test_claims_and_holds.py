@@ -233,7 +233,7 @@ def answered(effects: list[Effect]) -> bool:
     return answer.granted
 
 
-def test_both_asking_the_lower_id_wins() -> None:
+def test_when_both_ask_for_a_hold_the_lower_id_wins() -> None:
     play = spare(me=2)
     play.until(AskHold)
     assert not answered(play.elector.receive(HoldRequest(1, HALF), node(3), play.now))

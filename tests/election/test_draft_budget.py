@@ -15,7 +15,7 @@ LARGE = replace(
 SMALL = Footprint(replace(parse_hash_model("hash:1").spec, kv_bytes_per_token_layer=10_240, context=32_768))
 
 
-def test_its_context_is_short_unless_memory_is_left_over():
+def test_a_draft_models_context_is_short_unless_memory_is_left_over():
     assert [draft_size(SMALL, 32_768, mb * MB).context for mb in (1000, 150, -5)] == [8192, 4096, 2048]
     assert draft_size(SMALL, 512, 1000 * MB).context == 512
 

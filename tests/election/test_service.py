@@ -28,7 +28,7 @@ from tests.election.specs import advert, node
 from tests.fakes.services import FakeRoster
 
 
-def test_who_is_never_asked_does_not_keep_a_range_from_others() -> None:
+def test_a_node_that_is_never_asked_does_not_keep_a_range_from_others() -> None:
     room = Directory(node(1)).replace(
         [
             Member(advert(1, 200)),

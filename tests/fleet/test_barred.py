@@ -68,7 +68,7 @@ def test_an_old_list_does_not_reach_it(ledger, line, asked, monkeypatch, capsys)
 
 
 @pytest.mark.parametrize("run", [Equipping, Upgrade])
-def test_it_is_recognised_at_another_address(ledger, run):
+def test_a_barred_device_is_recognised_at_another_address(ledger, run):
     device = Asker()
     fleet = Fleet([Device("elsewhere")], lambda each: Asker() if each == ONE else device, ledger, wait_s=1.0)
     run(fleet, WISH, cargo(ledger.folder), ledger.folder).run()
@@ -76,7 +76,7 @@ def test_it_is_recognised_at_another_address(ledger, run):
     assert device.asked == ["facts"]
 
 
-def test_it_is_readmitted_with_a_new_identity(ledger):
+def test_a_barred_device_is_readmitted_with_a_new_identity(ledger):
     class Found(Asker):
         def ask(self, do, **request):
             if do not in ("set_key", "identity"):

@@ -156,7 +156,7 @@ def test_an_undo_that_fails_is_kept(device: Path) -> None:
     assert (places.undo() / "thing").exists()
 
 
-def test_who_may_not_is_told_what_is_missing(device: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_user_without_the_right_is_told_what_is_missing(device: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preparing, "privilege", lambda: "user")
     monkeypatch.setattr(shell, "privilege", lambda: "user")
     (found,) = preparing.check([a_step(device, needs_root=True)])

@@ -536,7 +536,7 @@ def test_nobody_is_accused_of_what_it_cannot_have_said(incarnation: int, dead: b
     assert other.state_of(node_id(0)) is NodeStatus.ALIVE
 
 
-def test_who_was_driven_high_can_still_be_accused_and_answers() -> None:
+def test_a_node_whose_incarnation_was_driven_high_can_still_be_accused_and_answers() -> None:
     victim, other = met(1), core(2)
     other.receive(word(0), node_id(0), endpoint(0), 0.1)
     for _ in range(3):

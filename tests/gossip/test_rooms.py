@@ -74,7 +74,7 @@ def test_half_a_room_without_power_is_noticed() -> None:
         assert len(net.times("failed", i, at)) == 3
 
 
-def test_the_last_one_left_notices_too() -> None:
+def test_the_last_node_left_notices_that_the_others_are_gone() -> None:
     net = room(5)
     for i in (1, 2, 3, 4):
         net.kill(i)

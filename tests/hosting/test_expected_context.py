@@ -13,7 +13,7 @@ LONG = Footprint(replace(spec(), context=1_000_000))
 OTHER = Footprint(replace(spec(), name="other", digest="other"))
 
 
-def test_it_follows_the_room_and_the_models_that_stay_loaded():
+def test_the_expected_context_follows_the_room_and_the_models_that_stay_loaded():
     expected = ExpectedContexts(S)
 
     def tokens(loaded, *capacities_mb):

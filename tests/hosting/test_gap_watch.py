@@ -59,7 +59,7 @@ def test_a_lost_range_is_told_once_and_its_return_too() -> None:
     assert room.after(FIRST, SECOND) == [("covered", None)]
 
 
-def test_who_leaves_raises_no_alarm_about_itself() -> None:
+def test_a_node_that_leaves_raises_no_alarm_about_itself() -> None:
     room = Room()
     room.after(FIRST, SECOND)
     room.stop()

@@ -16,7 +16,7 @@ from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.node.listen import ReadKeyWatch, guards_of
 
 
-def test_it_only_reads_and_loopback_needs_none(tmp_path):
+def test_a_read_key_only_reads_and_loopback_needs_none(tmp_path):
     read_key.save(tmp_path, key := read_key.generate())
     watch = ReadKeyWatch(tmp_path, None)
     access = guards_of(Config(), KeyRing((MeshKey.generate(),))).accepting(lambda: watch.keys).access

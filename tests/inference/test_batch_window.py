@@ -123,7 +123,7 @@ def test_unequal_micro_batches_even_out(ahead: int) -> None:
     assert set(chain.batches[0][-20:]) == {4} == set(chain.batches[1][-20:])
 
 
-def test_who_decodes_alone_is_not_kept_waiting() -> None:
+def test_a_session_that_decodes_alone_is_not_kept_waiting() -> None:
     for back_s in (0.0005, 0.050):
         engine = Engine(1, [back_s])
         for _ in range(10):

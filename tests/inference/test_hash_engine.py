@@ -375,7 +375,7 @@ def test_text_is_bytes() -> None:
     trio.run(main)
 
 
-def test_who_waits_when_the_engine_closes_hears_of_it() -> None:
+def test_waiting_calls_fail_when_the_engine_closes() -> None:
     async def main() -> None:
         engine = HashEngine(SPEC, WHOLE, step_ms=10.0)
         failed = []

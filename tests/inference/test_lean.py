@@ -30,7 +30,7 @@ def test_compiler_and_algebra_are_absent_until_somebody_asks() -> None:
     assert done.stdout.splitlines() == ["[]", "True ShapeEnv", "[2.0, 2.0] torch._dynamo.config"]
 
 
-def test_it_can_be_switched_off(monkeypatch) -> None:
+def test_the_lean_import_can_be_switched_off(monkeypatch) -> None:
     monkeypatch.setenv("MESHD_FULL_TORCH", "1")
     code = "import sys; from meshd.inference.torch_engine import lean; lean.install(); sys.exit(lean._FINDER in sys.meta_path)"
     subprocess.run([sys.executable, "-c", code], check=True)

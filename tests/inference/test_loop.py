@@ -344,7 +344,7 @@ def test_what_is_drawn_of_a_known_last_row_is_each_requests_own() -> None:
     assert residual.rows == floats((PROMPT[69], 69)), "logits are no residual"
 
 
-def test_one_bad_run_does_not_hurt_its_company() -> None:
+def test_one_bad_run_does_not_hurt_its_batch() -> None:
     bench = Bench()
     good, bad, also_good = bench.run("a", 0, [1]), bench.run("b", 0, [POISON]), bench.run("c", 0, [2])
     bench.turns()

@@ -65,7 +65,7 @@ def test_draws_stay_inside_what_is_allowed(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(logit_rows.map(lambda row: (row * 14)[:40]), min_size=2, max_size=5), st.integers(0, 1 << 32))
-def test_a_row_is_drawn_the_same_in_any_company(rows: list[list[float]], seed: int) -> None:
+def test_a_row_is_drawn_the_same_in_any_batch(rows: list[list[float]], seed: int) -> None:
     sampling = Sampling(temperature=0.8, top_p=0.9, seed=seed, logprobs=3)
     together = draw(np.float32(rows), 10, sampling)
     assert together == [draw(np.float32([row]), 10 + i, sampling)[0] for i, row in enumerate(rows)]

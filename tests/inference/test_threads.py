@@ -36,7 +36,7 @@ def test_a_quiet_machine_gives_all_its_cores(cores):
 
 
 @pytest.mark.parametrize(("cores", "others"), [(2, 1), (4, 1), (8, 5)])
-def test_it_makes_room_for_other_programs_and_returns_after_them(cores, others):
+def test_the_governor_makes_room_for_other_programs_and_returns_after_them(cores, others):
     governor = Governor(cores)
     fitting, _ = run([governor], cores, others, 600)
     assert fitting > 0.98

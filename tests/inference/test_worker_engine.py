@@ -88,7 +88,9 @@ def test_loads_runs_and_ends() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="priorities of threads are Linux's")
-def test_it_loads_with_the_daemons_priority_and_computes_with_a_lower_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_loads_with_the_daemons_priority_and_computes_with_a_lower_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("FAKE_WORKER", "serve")
     ours = os.getpriority(os.PRIO_PROCESS, 0)
 

@@ -27,7 +27,7 @@ def home(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_it_leaves_the_state_and_the_commands_of_others(home, capsys):
+def test_removal_leaves_the_state_and_the_commands_of_others(home, capsys):
     install.uninstall(home / "state")
     assert {str(path.relative_to(home)) for path in home.rglob("*")} == {"bin", "bin/mass-equip", "state"}
     assert f"rm -r {home / 'state'}" in capsys.readouterr().out

@@ -18,7 +18,7 @@ def packaged():
     return {name for name in zipfile.ZipFile(io.BytesIO(own_wheel())).namelist() if name.startswith("meshd/")}
 
 
-def test_it_holds_what_a_build_from_the_checkout_holds():
+def test_the_wheel_holds_what_a_build_from_the_checkout_holds():
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     patterns = [f"{package.replace('.', '/')}/{pattern}" for package, listed in data.items() for pattern in listed]
     files = [path for pattern in ("meshd/**/*.py", *patterns) for path in ROOT.glob(pattern) if path.is_file()]

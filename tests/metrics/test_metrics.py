@@ -183,7 +183,7 @@ def test_the_parts_own_counters_are_read_at_the_scrape() -> None:
 
 
 @pytest.mark.parametrize(("state", "shown"), [(NodeStatus.SUSPECT, 1), (NodeStatus.DEAD, 0), (NodeStatus.LEFT, 0)])
-def test_who_is_gone_is_no_peer_that_something_is_wrong_with(state: NodeStatus, shown: int) -> None:
+def test_a_peer_that_is_gone_is_in_no_gauge_of_trouble(state: NodeStatus, shown: int) -> None:
     """It is remembered for a quarter of an hour."""
     peer = replace(TWO.peers[0], state=state, admitted=None, one_way=True, rtt_ms=250.0)
     found = values(*collected(TWO.replace([*([TWO.me] if TWO.me else []), peer])))

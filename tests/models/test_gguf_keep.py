@@ -47,7 +47,7 @@ def test_a_gguf_stays_as_small_as_it_is(kept: StoredModel, tmp_path: Path) -> No
     assert kept.name in [model.name for model in ModelStore.under(tmp_path / "a").models()]
 
 
-def test_it_has_no_other_dtypes_and_its_manifest_is_of_a_new_format(kept: StoredModel, tmp_path: Path) -> None:
+def test_a_kept_gguf_has_no_other_dtypes_and_its_manifest_is_of_a_new_format(kept: StoredModel, tmp_path: Path) -> None:
     store = ModelStore.under(tmp_path / "a")
     assert store.find("tiny-Q4@int8") is None
     found = store.by_digest(kept.spec.digest)
@@ -60,7 +60,7 @@ def test_it_has_no_other_dtypes_and_its_manifest_is_of_a_new_format(kept: Stored
     assert store.find("tiny-Q4") is None
 
 
-def test_it_can_be_removed(kept: StoredModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_kept_gguf_can_be_removed(kept: StoredModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["rm", kept.name, "--state-dir", str(tmp_path / "a")]) == 0
     assert f"removed {kept.name}" in capsys.readouterr().out
     assert not kept.path.exists()

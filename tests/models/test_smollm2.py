@@ -30,13 +30,13 @@ def model(store: ModelStore) -> StoredModel:
     return found
 
 
-def test_its_identity_is_the_same_on_every_device(model: StoredModel) -> None:
+def test_the_identity_of_smollm2_is_the_same_on_every_device(model: StoredModel) -> None:
     """Should a digest change, rooms of two versions would split in two. A store of the released version keeps its model."""
     digests = {"hub": "ff41380e4a6e2d92fc2e5aa2beec7a09", "builtin": "4ac6690251761afc0b6686d19c8dfea9"}
     assert model.spec.digest == digests[model.manifest.source.partition(":")[0]]
 
 
-def test_its_spec(store: ModelStore, model: StoredModel) -> None:
+def test_the_spec_of_smollm2_is_read_from_its_files(store: ModelStore, model: StoredModel) -> None:
     spec = model.spec
     assert (spec.num_layers, spec.hidden_size, spec.vocab_size, spec.context) == (30, 576, 49152, 8192)
     assert (spec.dtype, spec.tied, spec.eos_ids, spec.bos_id) == ("bf16", True, (2,), 1)
@@ -44,7 +44,7 @@ def test_its_spec(store: ModelStore, model: StoredModel) -> None:
     assert spec.weight_bytes(spec.whole) == sum(t.size_bytes for t in verify_shard(model.path, spec.whole))
 
 
-def test_its_tokenizer_gives_the_known_ids(model: StoredModel) -> None:
+def test_the_tokenizer_of_smollm2_gives_the_known_ids(model: StoredModel) -> None:
     tokenizers = pytest.importorskip("tokenizers")
     tokenizer = tokenizers.Tokenizer.from_file(str(model.path / "tokenizer.json"))
     assert tokenizer.encode("The capital of France is").ids == CAPITAL

@@ -30,7 +30,7 @@ def test_one_odd_sample_is_nothing() -> None:
 
 
 @pytest.mark.parametrize("charge", [(None, None), (3, None), (None, False), (3, True)])
-def test_who_knows_nothing_does_not_drain(charge: tuple[int | None, bool | None]) -> None:
+def test_a_node_that_knows_nothing_of_its_battery_does_not_drain(charge: tuple[int | None, bool | None]) -> None:
     assert told(Draining(15), *[charge] * 5) == [""] * 5
 
 
@@ -50,7 +50,7 @@ def test_orders_and_the_battery_do_not_undo_each_other() -> None:
     assert told(draining, (80, True), (80, True), (3, False), (3, False))[-1].startswith("battery")
 
 
-def test_it_says_when_the_reason_changed() -> None:
+def test_a_sample_says_when_the_reason_changed() -> None:
     draining = Draining(15)
     low = Health(battery_pct=3, on_ac=False)
     assert [draining.sample(low) for _ in range(3)] == [False, True, False]

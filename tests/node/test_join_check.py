@@ -23,7 +23,7 @@ def refuse(reason: str) -> Callable[[Endpoint], Awaitable[object]]:
 
 
 @pytest.mark.parametrize(("heard_after_s", "told"), [(1e9, 1), (4.0, 0), (0.0, 0)])
-def test_that_nobody_answers_is_told_once(heard_after_s: float, told: int) -> None:
+def test_silence_of_all_seeds_is_reported_once(heard_after_s: float, told: int) -> None:
     said: list[str] = []
 
     async def main() -> None:
@@ -82,7 +82,7 @@ def test_a_node_that_finds_no_other_logs_what_it_tried(heard_after_s: float, tol
         assert "meshd start --join HOST:8091" in text
 
 
-def test_who_names_nobody_waits_for_nobody() -> None:
+def test_a_node_without_seeds_waits_for_nobody() -> None:
     async def main() -> float:
         await JoinCheck([], lambda: False, pytest.fail, refuse("asked")).run()
         return trio.current_time()

@@ -30,7 +30,7 @@ def test_what_it_waits_for_is_told() -> None:
     assert (state, "neighbours" in reason) == ("starting", True)
 
 
-def test_who_serves_is_ready() -> None:
+def test_a_node_that_serves_is_ready() -> None:
     assert settled("ready", "", expects=True)
     assert not settled("draining", "ordered", expects=True)
 

@@ -70,6 +70,8 @@ def test_without_a_manager_nothing_fails_or_waits(where: str) -> None:
         ({"WATCHDOG_USEC": "2000000", "WATCHDOG_PID": str(os.getpid())}, 2.0),
     ],
 )
-def test_whose_watchdog_it_is(environ: dict[str, str], watchdog_s: float | None) -> None:
+def test_the_watchdog_is_fed_only_by_the_process_that_systemd_names(
+    environ: dict[str, str], watchdog_s: float | None
+) -> None:
     with Notifier(environ) as notifier:
         assert notifier.watchdog_s == watchdog_s

@@ -79,7 +79,7 @@ def test_the_page_names_them_all_and_nine_in_ten_are_served(sources):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", VERDICTS)
-def test_it_is_refused_or_gives_the_librarys_logits(sources, tmp_path, name):
+def test_an_architecture_is_refused_or_gives_the_librarys_logits(sources, tmp_path, name):
     store = ModelStore.under(tmp_path)
     assert verdict_of(sources[name], store) == VERDICTS[name]
     for source in sources[name] if name in SERVED else ():
@@ -95,7 +95,7 @@ def test_each_kind_of_cache_survives_the_kill_of_a_daemon(sources, tmp_path, nam
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", SERVED)
-def test_it_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, monkeypatch, name):
+def test_an_architecture_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, monkeypatch, name):
     """The pull, the workers, their probes and the chain are real. The nodes share this process, which is faster."""
     monkeypatch.setattr("meshd.inference.worker.client.Child", ForkedChild)
     monkeypatch.setattr("meshd.device.cores", lambda: 1)  # further threads would only wait for each other

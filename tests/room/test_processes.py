@@ -27,7 +27,7 @@ def test_a_daemon_is_small(four_halves: LocalRoom) -> None:
         assert children(pid) == []
 
 
-def test_it_has_nothing_to_complain_of(four_halves: LocalRoom) -> None:
+def test_a_healthy_daemon_logs_no_warning(four_halves: LocalRoom) -> None:
     for name in four_halves.nodes:
         said = [line for line in noise(four_halves, name).splitlines() if not line.startswith("INFO ")]
         assert not said, f"{name}: {said[:5]}"

@@ -49,7 +49,7 @@ class Neighbour:
 
 @pytest.mark.parametrize(("pace_s", "took_about_s"), [((0.01, 9.0), 10.0), ((2.0, 3.0), 24.0)])
 @pytest.mark.usefixtures("inline_threads")
-def test_who_is_done_takes_over_from_who_is_slow(
+def test_a_neighbour_that_is_done_takes_over_from_a_slow_one(
     pace_s: tuple[float, float], took_about_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight pieces each. The slow one sends just often enough not to count as gone, and would take 72 s for its own."""

@@ -77,7 +77,7 @@ def test_neighbours_come_first(lacking: LocalModel, tmp_path: Path) -> None:
     assert neighbours.calls == 1
 
 
-def test_then_the_models_own_source(lacking: LocalModel, tmp_path: Path) -> None:
+def test_the_models_source_is_asked_when_no_neighbour_has_the_weights(lacking: LocalModel, tmp_path: Path) -> None:
     pulled: list[tuple[str, LayerRange]] = []
 
     async def source(name: str, layers: LayerRange) -> None:

@@ -57,7 +57,7 @@ def test_a_gap_is_filled_by_a_spare_replica_without_the_cool_down() -> None:
     assert min(room.replicas()) == 1
 
 
-def test_who_comes_back_resumes_what_it_has_on_disk() -> None:
+def test_a_node_that_comes_back_resumes_what_it_has_on_disk() -> None:
     room = Room(spec(), seed=6)
     for number in range(1, 5):
         room.join(number, 200)

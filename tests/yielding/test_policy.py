@@ -47,7 +47,7 @@ def test_short_bursts_do_not_keep_it_away():
     assert device.policy.needs == ()
 
 
-def test_it_stays_away_from_a_build_that_runs_every_minute():
+def test_a_node_stays_away_from_a_build_that_runs_every_minute():
     device = Device()
     for _ in range(60):
         device.runs(10, share=1.0)

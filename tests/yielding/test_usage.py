@@ -85,7 +85,7 @@ def test_processes_of_meshd_are_told_by_their_command_line(line, ours):
     assert is_meshd(line.split()) is ours
 
 
-def test_it_is_on_with_a_battery_or_a_desktop(tmp_path):
+def test_yielding_is_on_with_a_battery_or_a_desktop(tmp_path):
     assert not device.is_personal(tmp_path, {})
     assert device.is_personal(tmp_path, {"WAYLAND_DISPLAY": "wayland-0"})
     assert not device.is_personal(tmp_path, {"DISPLAY": "localhost:10", "SSH_CONNECTION": "a"})

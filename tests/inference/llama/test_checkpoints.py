@@ -60,7 +60,7 @@ def test_later_turns_begin_where_they_part_from_the_history(stage):
     assert chat(stage, sessions, np.r_[IDS[:100], IDS[600:640]], Schedule(135)) == 64
 
 
-def test_checkpoints_outlast_company_compaction_and_a_new_pool(stage):
+def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
     state, schedule = stage.state(ALL), Schedule(200)
     truth = compute(stage, state, IDS[:204], schedule)
     others = [stage.state(ALL) for _ in range(3)]

@@ -88,7 +88,7 @@ def library_logits(source):
 @pytest.mark.parametrize(
     ("architecture", "tied", "own_graphs"), [*((name, False, True) for name in ARCHITECTURES), ("qwen35", True, False)]
 )
-def test_its_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypatch, architecture, tied, own_graphs):
+def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypatch, architecture, tied, own_graphs):
     source, model = stored(tmp_path, architecture, tied=tied)
     seen, draw = [], draft_head.draw
     monkeypatch.setattr(draft_head, "draw", lambda logits, *rest: seen.append(logits[0]) or draw(logits, *rest))
@@ -122,7 +122,7 @@ def test_its_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypatch, ar
         check(30, step(29, IDS[29:30], 2))  # a failover sends a step again
 
 
-def test_it_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path):
+def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path):
     _, model = stored(tmp_path)
     head, hidden = draft_head.DraftHead(model.path, WHOLE, gpu="", threads=1, copied=False), np.ones((1, HIDDEN), "f")
     with closing(head):
@@ -160,7 +160,7 @@ async def warned(engine, words):
             await trio.sleep(0.02)
 
 
-def test_it_draws_with_the_requests_noise_and_leaves_when_the_context_needs_its_memory(tmp_path):
+def test_the_head_draws_with_the_requests_noise_and_leaves_when_the_context_needs_its_memory(tmp_path):
     _, model = stored(tmp_path, tied=False, calm=0.3)
     options, hot = WorkerOptions(threads=1, kv_bytes=32 * MB, draft_head_leaves=512), Sampling(1.0, seed=5)
 

@@ -24,7 +24,7 @@ PROMPT = np.random.default_rng(3).integers(3, 250, 20).tolist()
 CONTEXT = 192
 
 
-def test_its_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path):
+def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf")
     folder = stored(source, tmp_path / "m")
     spec = replace(read_manifest(folder).spec, context=CONTEXT)

@@ -293,7 +293,7 @@ def test_a_build_with_other_insides_computes_the_same(llama, monkeypatch, unknow
     chain.close()
 
 
-def test_its_qspec_is_recorded_without_torch_and_tells_a_missing_layer(llama: tuple[Path, Any]) -> None:
+def test_a_ggufs_qspec_is_recorded_without_torch_and_tells_a_missing_layer(llama: tuple[Path, Any]) -> None:
     folder, _ = llama
     spec = read_manifest(folder).spec
     qspec = QspecFile(record(folder), spec)

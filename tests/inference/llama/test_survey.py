@@ -48,7 +48,7 @@ def uncut(tmp_path_factory):
         ("minicpm", 3, KV, 0),  # the library scales its residuals by the number of layers
     ],
 )
-def test_it_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride, cached, state):
+def test_a_model_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride, cached, state):
     source, model = pulled(tmp_path, architecture, layers=3)
     survey = model.manifest.survey
     assert (model.stride, survey.cached, survey.states) == (stride, (cached,) * 3, (state,) * 3)

@@ -34,7 +34,7 @@ def test_cut_in_three_with_cache_equals_whole(tiny: Made, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [*PACKED, *SINGLE])
-def test_company_and_rewinding_change_nothing(tiny: Made, name: str) -> None:
+def test_batching_and_rewinding_change_nothing(tiny: Made, name: str) -> None:
     folder, model = tiny(name)
     chain = Chain.cut(folder, [0, 2, 4])
     long, short = some_ids(TOTAL, VOCABULARY, 2), some_ids(19, VOCABULARY, 3)

@@ -97,7 +97,7 @@ def test_a_rejected_draft_leaves_no_trace(tiny: Made) -> None:
     assert torch.equal(got, expected[21:23])
 
 
-def test_the_trial_notices_attention_that_depends_on_company(tiny: Made, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_trial_notices_attention_that_depends_on_the_batch(tiny: Made, monkeypatch: pytest.MonkeyPatch) -> None:
     folder, _ = tiny("llama", torch.bfloat16)
     original = attention._rows
 
@@ -197,7 +197,7 @@ def test_every_batch_up_to_the_block_keeps_every_bit(kind: str, threads: int) ->
 
 
 @pytest.mark.parametrize(("heads", "groups", "width"), [(9, 3, 64), (8, 1, 80), (4, 4, 16)])
-def test_attention_keeps_every_bit_in_any_company(heads: int, groups: int, width: int, threads: int) -> None:
+def test_attention_keeps_every_bit_in_any_batch(heads: int, groups: int, width: int, threads: int) -> None:
     torch.set_num_threads(threads)
     with torch.inference_mode():
         assert determinism.attention_steady(heads, groups, width)

@@ -44,7 +44,7 @@ def test_in_fp32_every_row_equals_the_whole_model(tiny: Made, name: str) -> None
 
 @pytest.mark.parametrize("dtype", ["bf16", "int8"])
 @pytest.mark.parametrize("name", NAMES)
-def test_it_is_chosen_and_stays_near_the_modules(tiny: Made, name: str, dtype: str) -> None:
+def test_the_fused_path_is_chosen_and_stays_near_the_modules(tiny: Made, name: str, dtype: str) -> None:
     folder, model = tiny(name, torch.bfloat16)
     chain = Chain.cut(folder, [0, 2, 4], dtype=dtype)
     for stage in chain.stages:
