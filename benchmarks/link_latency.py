@@ -22,8 +22,9 @@ from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.identity.node_key import NodeKey
 from meshd.links import handshake
 from meshd.links.interface import Message
-from meshd.links.link import PeerLink, PeerStream
+from meshd.links.link import PeerLink
 from meshd.links.multiplex import Multiplexer
+from meshd.links.stream import PeerStream
 from meshd.vocabulary import NodeId
 
 SIZES = {"1KB": (1 << 10, 2000), "1MB": (1 << 20, 100)}

@@ -19,7 +19,7 @@ PURE = [
     f"meshd.{package}{module}"
     for package, names in {
         "": "vocabulary dtypes errors directory kv_budget",
-        "links.": "frame multiplex interface codec fault",
+        "links.": "frame flow_control multiplex interface codec fault",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.": "member state membership failure_detector window_detector dissemination refutation core"
         " sightings sites beacons.messages",
@@ -29,7 +29,7 @@ PURE = [
         "admission.": "book messages qspec",
         "doctor.": "finding layers models nodes network diagnosis",
         "chain.": "context places messages session steps timing hop hops recovery request transcript guide"
-        " drafts head_drafts pass_costs pipeline",
+        " replicas drafts head_drafts pass_costs pipeline",
         "copies.": "messages placement pacing catalog",
         "api.": "truncation",
         "api.dialects.": "request reply anthropic ollama responses",

@@ -177,7 +177,7 @@ _FIRST_S = 0.25  # a new client should start sending within this time
 _CROWDED_HEADER_S = 2.0  # header timeout for connections on a reserve slot
 _RECHECK_S = 1.0  # how soon an answer notices that its key has ended
 _CHUNKS_A_TURN = 32  # one read may hold thousands of tiny chunks
-LAST_WORDS_S = 1.0  # write timeout for the error that aborts an answer
+ERROR_WRITE_S = 1.0  # write timeout for the error that aborts an answer
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,8 +488,10 @@ class Connection:
             nursery.cancel_scope.cancel()
         self._running = None
         if not (left or done) and (ended or not plan.live):
-            with trio.move_on_after(LAST_WORDS_S):
-                usable = await _tell(out, ended or NotReady("this node stops; another one can go on with the answer"))
+            with trio.move_on_after(ERROR_WRITE_S):
+                usable = await _send_error(
+                    out, ended or NotReady("this node stops; another one can go on with the answer")
+                )
         if left or not usable or out.unfinished:
             raise _Gone
 
@@ -548,10 +550,10 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
             if out.started:
                 return False  # abort; a client that can resume does so on another node
             ours = _InternalError(f"an error of meshd itself; its log has it under request {request.request_id}")
-        return await _tell(out, ours)
+        return await _send_error(out, ours)
 
 
-async def _tell(out: Outgoing, error: MeshdError) -> bool:
+async def _send_error(out: Outgoing, error: MeshdError) -> bool:
     """Answer with an error, or end a stream with it; False if the connection can no longer be used."""
     try:
         if not out.started:

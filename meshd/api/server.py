@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 import trio
 
 from meshd.api.budget import Budget
-from meshd.api.connection import LAST_WORDS_S, Application, Connection, HttpLimits
+from meshd.api.connection import ERROR_WRITE_S, Application, Connection, HttpLimits
 from meshd.errors import LocalError
 from meshd.vocabulary import Endpoint
 
@@ -115,7 +115,7 @@ class HttpServer:
         for listener in self._listeners:
             listener.socket.close()
         end_by = trio.current_time() + (self._limits.grace_s if grace_s is None else grace_s)
-        self._everything.deadline = end_by + LAST_WORDS_S
+        self._everything.deadline = end_by + ERROR_WRITE_S
         for connection in self._connections:
             connection.finish(end_by)
 
@@ -155,7 +155,7 @@ class HttpServer:
         connection = Connection(stream, self._app, self._limits, self._bodies, self._slots, place=place)
         self._connections.add(connection)
         if self._accepting.cancel_called:  # it was accepted just before the shutdown
-            connection.finish(self._everything.deadline - LAST_WORDS_S)
+            connection.finish(self._everything.deadline - ERROR_WRITE_S)
         try:
             await connection.run()
         except Exception:  # noqa: BLE001 - one connection must not end the server

@@ -33,8 +33,8 @@ from meshd.chain.pass_costs import RowCost
 from meshd.chain.pipeline import Speculation
 from meshd.chain.places import Places
 from meshd.chain.prewarm import Prewarmer
-from meshd.chain.recovery import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
 from meshd.chain.relay import StateSource
+from meshd.chain.replicas import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
 from meshd.chain.request import (
     Closed,
     Event,
@@ -652,9 +652,9 @@ class Entry:
                         driven.watched.add(effect.node)
                         driven.nursery.start_soon(self._watch, driven, effect)
                 case Failover():
-                    self._tell_failover(driven, effect)
+                    self._log_failover(driven, effect)
                 case Recovered():
-                    self._tell_recovered(driven, effect.recovery)
+                    self._log_recovery(driven, effect.recovery)
                 case Finish():
                     driven.finished = effect.reason
                 case Fail():
@@ -663,7 +663,7 @@ class Entry:
         if driven.core.over or driven.core.due() < driven.waits_until:
             driven.changed.set()
 
-    def _tell_failover(self, driven: _Driven, failover: Failover) -> None:
+    def _log_failover(self, driven: _Driven, failover: Failover) -> None:
         self.counters["failovers"] += 1
         self.counters["hedges"] += failover.hedge
         swaps = [
@@ -672,7 +672,7 @@ class Entry:
         ]
         self._parts.log.emit("failover", session=driven.core.session, hedge=failover.hedge, swaps=swaps)
 
-    def _tell_recovered(self, driven: _Driven, recovery: Recovery) -> None:
+    def _log_recovery(self, driven: _Driven, recovery: Recovery) -> None:
         driven.answer.recoveries.append(recovery)
         self.counters["recoveries"] += 1
         self.counters["replayed_tokens"] += recovery.replayed_tokens

@@ -38,7 +38,7 @@ def _keyless(path: Path, state: Path) -> str:
     return f"meshd (process {pid}) runs without a key: stop it and start it again" if pid else ""
 
 
-def _tell_kept(ring: KeyRing, *added: MeshKey) -> None:
+def _print_kept(ring: KeyRing, *added: MeshKey) -> None:
     """Print that an added key is not in use yet: devices that use different keys do not find each other."""
     if ring.first not in added:
         typer.echo(
@@ -68,7 +68,7 @@ def new(state: StateDir = None, file: MeshKeyFile = None, read: Read = False) ->
     mesh_key.save(path, ring)
     if keyless:
         typer.echo(keyless, err=True)
-    _tell_kept(ring, key)
+    _print_kept(ring, key)
     typer.echo("on each further device, run:", err=True)
     typer.echo(key.add_command())
 
@@ -125,7 +125,7 @@ def add(
     running = holder_of(state_dir(state))
     taken_up = keyless or ("the running meshd reads it within seconds" if running else "next: meshd start")
     typer.echo(f"{', '.join(key.mesh_id() for key in keys)} added to {path}; {taken_up}")
-    _tell_kept(ring, *keys)
+    _print_kept(ring, *keys)
 
 
 @app.command()

@@ -155,9 +155,9 @@ def plan(
         typer.echo(json.dumps({**_document(spec, found, names), "without": without, **gains}, indent=2))
     else:
         _draw(spec, found, names)
-        _tell_draft(small, found, names)
+        _print_draft(small, found, names)
         if more:
-            _tell_gains(found, more, speedup, max(capacities))
+            _print_gains(found, more, speedup, max(capacities))
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
 
@@ -180,7 +180,7 @@ def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, mod
     return devices
 
 
-def _tell_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
+def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
     if draft is None or not found.covered:
         return
     name = draft.spec.name
@@ -190,7 +190,7 @@ def _tell_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) 
         typer.echo(f"no node has room for the draft model {name} beside its layers")
 
 
-def _tell_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
+def _print_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
     if gain := _gain(now, then):
         typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
     if now.covered:

@@ -139,10 +139,10 @@ class MemberTable:
         if after == before:
             return
         record.belief = after
-        self._tell_on(record, before, accusation)
+        self._spread_accusation(record, before, accusation)
         self._settle(record, before, now)
 
-    def _tell_on(self, record: Record, before: Belief, accusation: Accusation) -> None:
+    def _spread_accusation(self, record: Record, before: Belief, accusation: Accusation) -> None:
         """Gossip an accusation. A verdict replaces earlier rumours; suspicions spread until fully confirmed."""
         room, after = self._room, record.belief
         if (accusation.epoch, accusation.incarnation) != (after.epoch, after.incarnation):

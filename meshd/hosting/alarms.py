@@ -40,11 +40,11 @@ class GapWatch:
         self._version, self._digest = directory.version, spec.digest
         held = [member.advert.offer.layers for member in directory.holders(spec.digest)]
         gaps = missing((layers for layers in held if layers is not None), LayerRange(0, spec.num_layers))
-        self._tell(gaps, spec)
+        self._log_gaps(gaps, spec)
         self._gaps = gaps
         self.was_whole = self.was_whole or not gaps
 
-    def _tell(self, gaps: list[LayerRange], spec: ModelSpec) -> None:
+    def _log_gaps(self, gaps: list[LayerRange], spec: ModelSpec) -> None:
         if self._log is None or not self.was_whole or gaps == self._gaps:
             return
         if not gaps:

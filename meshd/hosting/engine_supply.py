@@ -117,22 +117,22 @@ class EngineSupply:
     async def _install(self, kind: EngineKind, pause_s: float) -> bool:
         doing = f"this node is installing the engine {kind.choice}"
         self._failure = ""
-        self._tell(doing)
+        self._log_line(doing)
         if kind.choice == "gguf":
             await self.fetch_archive()
         try:
-            last = await self._run_installer(kind.choice, lambda line: self._tell(f"{doing}: {line}"))
+            last = await self._run_installer(kind.choice, lambda line: self._log_line(f"{doing}: {line}"))
         except OSError as error:
             last = str(error)
         forget_installed()
         if not kind.installed:
             cause = self._failure = last.removeprefix("meshd: ")
-            self._tell(
+            self._log_line(
                 f"`meshd install {kind.choice}` failed, and is tried again in {pause_s:.0f} s: {cause}", "warning"
             )
         return kind.installed
 
-    def _tell(self, text: str, level: str = "info") -> None:
+    def _log_line(self, text: str, level: str = "info") -> None:
         self.warnings = (text,)
         self._log.emit("install", level=level, text=text)
 

@@ -1,4 +1,4 @@
-"""A link to one peer and its streams: the multiplexer on trio, with keepalive pings and backpressure.
+"""A link to one peer: the multiplexer on trio, with keepalive pings and backpressure.
 
 `PeerLink.run` supervises a reader, a writer and a pinger, and returns when the link closes for any reason. The task that queues
 data writes it in `flush`; the writer takes over when the transport is full. The transport gets only whole frames and buffers any
@@ -15,16 +15,14 @@ Liveness:
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from types import TracebackType
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 
-from meshd.errors import BadFrame, LinkLost, MeshdError, StreamCancelled
+from meshd.errors import BadFrame, LinkLost, StreamCancelled
 from meshd.links.interface import Message
 from meshd.links.multiplex import (
     Arrived,
@@ -32,224 +30,15 @@ from meshd.links.multiplex import (
     Ended,
     Event,
     GoingAway,
-    Inbound,
     Multiplexer,
     Pinged,
     Ponged,
     StreamFailed,
     StreamOpened,
 )
+from meshd.links.stream import PeerStream
 from meshd.links.transport import READ_BYTES, ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
-
-# --- streams ----------------------------------------------------------------------------------------------------------
-# A stream owns its unread messages and its end state. It sends only through the multiplexer, so leaving it in any way, including
-# cancellation, tears no frame and notifies the peer.
-
-SEND_AHEAD_BYTES: Final = 256 << 10
-"""Backpressure: a stream accepts another message while less than this is queued."""
-
-
-class Carrier(Protocol):
-    """What a stream needs of the link that carries it."""
-
-    @property
-    def peer(self) -> NodeId: ...
-
-    @property
-    def mux(self) -> Multiplexer: ...
-
-    @property
-    def room(self) -> trio.lowlevel.ParkingLot:
-        """Where senders wait under backpressure."""
-        ...
-
-    def flush(self) -> None:
-        """Write sendable frames until the transport is full."""
-        ...
-
-    def prune(self) -> None:
-        """Forget streams that both ends finished."""
-        ...
-
-
-class PeerStream:
-    """One exchange on a link, a `meshd.links.interface.Stream`. As a context manager it cancels what it did not finish."""
-
-    __slots__ = (
-        "_accepted",
-        "_arrived",
-        "_deaf",
-        "_ended",
-        "_error",
-        "_first",
-        "_inbox",
-        "_link",
-        "_sent_end",
-        "_take",
-        "id",
-    )
-
-    def __init__(self, link: Carrier, stream: int, first: Inbound | None) -> None:
-        self.id = stream
-        self._link = link
-        self._first = first
-        self._accepted = first is not None
-        self._inbox: deque[Inbound] = deque()
-        self._arrived = trio.lowlevel.ParkingLot()
-        self._deaf = False
-        self._error: MeshdError | None = None
-        self._ended = False
-        self._sent_end = False
-        self._take: Callable[[Message], None] | None = None
-
-    @property
-    def peer(self) -> NodeId:
-        return self._link.peer
-
-    def first(self) -> Message | None:
-        """Return the message that opened an inbound stream, once; None if the stream broke first."""
-        first, self._first = self._first, None
-        return self._read(first) if first is not None else None
-
-    async def send(self, message: Message) -> None:
-        """Raises LinkLost, StreamCancelled, the peer's error, ValueError (a message above a cap)."""
-        await trio.lowlevel.checkpoint_if_cancelled()
-        self._check()
-        while self._link.mux.queued_bytes(self.id) >= SEND_AHEAD_BYTES:
-            await self._link.room.park()
-            self._check()
-        if self._sent_end:
-            raise RuntimeError("a message after the end of the stream")
-        self._link.mux.send(self.id, message)
-        self._link.flush()
-
-    def offer(self, message: Message) -> bool:
-        """Raises ValueError (a message above a cap)."""
-        link = self._link
-        if self._error is not None or self._sent_end or link.mux.queued_bytes(self.id) >= SEND_AHEAD_BYTES:
-            return False
-        link.mux.send(self.id, message)
-        link.flush()
-        return True
-
-    async def receive(self) -> Message | None:
-        """Messages that came before an error are delivered before it. Raises LinkLost, StreamCancelled, the peer's error."""
-        await trio.lowlevel.checkpoint_if_cancelled()
-        while not self._inbox:
-            self._check()
-            if self._ended:
-                return None
-            await self._arrived.park()
-        return self._read(self._inbox.popleft())
-
-    async def listen(self, take: Callable[[Message], None]) -> None:
-        failures: list[Exception] = []
-
-        def guarded(message: Message) -> None:
-            """Keep errors for the listener: this runs in the link's reader, which serves other streams too."""
-            try:
-                take(message)
-            except Exception as error:  # noqa: BLE001  # raised below
-                failures.append(error)
-                self._take = None
-                self._arrived.unpark_all()
-
-        try:
-            await trio.lowlevel.checkpoint_if_cancelled()
-            while True:
-                while self._inbox and not failures:
-                    guarded(self._read(self._inbox.popleft()))
-                if failures:
-                    raise failures[0]
-                self._check()
-                if self._ended:
-                    return
-                self._take = guarded
-                await self._arrived.park()
-        finally:
-            self._take = None
-            self._read_no_more()
-            self._link.flush()
-
-    async def end(self) -> None:
-        await trio.lowlevel.checkpoint_if_cancelled()
-        if self._error is None and not self._sent_end:
-            self._sent_end = True
-            self._link.mux.end(self.id)
-        self._link.flush()
-
-    def cancel(self) -> None:
-        self._link.mux.cancel(self.id)
-        self._leave()
-
-    def fail(self, error: Exception) -> None:
-        self._link.mux.fail(self.id, error)
-        self._leave()
-
-    def __enter__(self) -> PeerStream:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._sent_end and (self._ended or self._accepted):
-            self._leave()  # queued data is still sent; the accepting side need not read on
-        else:
-            self.cancel()
-
-    # --- called by the link -------------------------------------------------------------------------------------------
-
-    def arrive(self, inbound: Inbound) -> None:
-        """A message came."""
-        if self._error is not None or self._deaf:
-            self._link.mux.consumed(self.id, inbound)
-        elif self._take is not None:
-            self._take(self._read(inbound))
-        else:
-            self._inbox.append(inbound)
-            self._arrived.unpark_all()
-
-    def finish(self) -> None:
-        """The peer ended its side."""
-        self._ended = True
-        self._arrived.unpark_all()
-
-    def break_off(self, error: MeshdError) -> None:
-        """Abort both directions. The first error wins."""
-        if self._error is None:
-            self._error = error
-        self._arrived.unpark_all()
-        self._link.room.unpark_all()
-
-    def _read_no_more(self) -> None:
-        """Discard unread and future messages. Their credit is returned, or the peer could not even send END."""
-        self._deaf = True
-        for inbound in (*self._inbox, *([self._first] if self._first else ())):
-            self._link.mux.consumed(self.id, inbound)
-        self._inbox.clear()
-        self._first = None
-
-    def _leave(self) -> None:
-        """Abandon the stream; queued data is still sent."""
-        self._read_no_more()
-        if self._error is not None:
-            self._error.__traceback__ = None  # its frames hold this stream, and with it what was being sent
-        self.break_off(StreamCancelled("this side left the stream"))
-        self._link.prune()
-        self._link.flush()
-
-    def _read(self, inbound: Inbound) -> Message:
-        self._link.mux.consumed(self.id, inbound)
-        self._link.flush()
-        return inbound.message
-
-    def _check(self) -> None:
-        if self._error is not None:
-            raise self._error.with_traceback(None)
-
-
-# --- the link ---------------------------------------------------------------------------------------------------------
 
 PINGS_KEPT: Final = 8
 
@@ -297,7 +86,7 @@ class PeerLink:
         self.when_stuck: Callable[[], None] = _nothing
         self._peer = peer
         self._transport = transport_of(transport)
-        self.mux = mux  # also for this link's streams, as `room` is
+        self.mux = mux  # also for this link's streams, as `senders` is
         self._accept = accept  # takes each stream that the peer opens
         self._early = list(early)  # events that arrived with the handshake
         self._timing = timing or LinkTiming()
@@ -315,7 +104,7 @@ class PeerLink:
         self._closed = trio.Event()
         self._scope = trio.CancelScope()
         self._output = trio.lowlevel.ParkingLot()  # the writer, while nothing is left over
-        self.room = trio.lowlevel.ParkingLot()  # senders, while their stream has enough queued
+        self.senders = trio.lowlevel.ParkingLot()  # parked while their stream has enough queued
         self._hurry = trio.lowlevel.ParkingLot()  # the pinger, until its next ping
 
     # --- what a holder of the link sees -------------------------------------------------------------------------------
@@ -402,7 +191,7 @@ class PeerLink:
         self.flush()
         with trio.move_on_after(grace_s):
             while self._reason is None and (self.mux.streams or self.mux.has_output or self._transport.pending):
-                await self.room.park()
+                await self.senders.park()
         self.close(reason)
 
     def check(self) -> None:
@@ -427,7 +216,7 @@ class PeerLink:
             for stream in list(self._streams.values()):
                 stream.break_off(lost)
             self._streams.clear()
-            self.room.unpark_all()
+            self.senders.unpark_all()
             self.bulk_link, self.when_stuck = None, _nothing
             transport, self._transport = self._transport, ClosedTransport()
             await trio.aclose_forcefully(transport)
@@ -459,7 +248,7 @@ class PeerLink:
                 while self._transport.pending:
                     await self._transport.drain()
                     self.flush()
-                self.room.unpark_all()
+                self.senders.unpark_all()
                 await self._output.park()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self.close(self._goaway or "reset")
@@ -499,8 +288,8 @@ class PeerLink:
         if self.mux.has_output and self._reason is None:
             self._push()
             self.prune()
-            if self.room:
-                self.room.unpark_all()
+            if self.senders:
+                self.senders.unpark_all()
 
     def _push(self) -> None:
         try:
@@ -558,7 +347,7 @@ class PeerLink:
         """Forget streams that both ends finished, once all that came on them is handed over."""
         if len(self._streams) > self.mux.streams and not self._dispatching:
             self._streams = {key: stream for key, stream in self._streams.items() if self.mux.is_live(key)}
-            self.room.unpark_all()
+            self.senders.unpark_all()
 
 
 def _nothing() -> None:

@@ -23,7 +23,8 @@ from meshd.errors import Busy, LinkLost, LocalError, MeshdError, WrongPeer
 from meshd.links import handshake
 from meshd.links.handshake import BULK, MAIN, Guest, Hello, LinkHandshake, endpoint_of
 from meshd.links.interface import Message
-from meshd.links.link import LinkTiming, PeerLink, PeerStream
+from meshd.links.link import LinkTiming, PeerLink
+from meshd.links.stream import PeerStream
 from meshd.vocabulary import Endpoint, NodeId
 
 # --- backoff ----------------------------------------------------------------------------------------------------------

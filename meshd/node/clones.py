@@ -50,9 +50,9 @@ class CloneWatch:
             kept = directory.get(former) if former is not None else None
             if kept is not None and renewed.node_id not in self._logged and _address(kept) != _address(renewed):
                 self._logged.add(renewed.node_id)
-                self._tell(directory, kept, renewed)
+                self._log_clone(directory, kept, renewed)
 
-    def _tell(self, directory: Directory, kept: Member, renewed: Member) -> None:
+    def _log_clone(self, directory: Directory, kept: Member, renewed: Member) -> None:
         addresses = [str(_address(member)) for member in (kept, renewed)]
         name = directory.label(renewed.node_id)
         self._log.emit(

@@ -116,7 +116,7 @@ class ListService:
         """See `ListTable.put`."""
         old = self.table.get(model.name)
         self.table.put(model, listing, wall_us())
-        self._tell(old, self.table.get(model.name))
+        self._log_change(old, self.table.get(model.name))
 
     async def publish(self) -> list[str]:
         """Write the table and send it to all peers. Return the names of those that did not take it."""
@@ -149,7 +149,7 @@ class ListService:
     async def merge_untrusted(self, peer: NodeId, message: Message) -> None:
         sync, before = ListSync.read_untrusted(message), self.table.version
         for old, new in self.table.merge(sync.records):
-            self._tell(old, new)
+            self._log_change(old, new)
             # A newcomer hears of deletions from before its time, and may have pulled such a model by itself.
             if new.listing is Listing.DELETED and (old is not None or self._reports):
                 self.deleted.emit(new.model)
@@ -161,7 +161,7 @@ class ListService:
             self._reports[peer] = sync.epoch, sync.report
         await self._save_or_warn()
 
-    def _tell(self, old: ListRecord | None, new: ListRecord | None) -> None:
+    def _log_change(self, old: ListRecord | None, new: ListRecord | None) -> None:
         if new is None or not (new.listed or (old is not None and old.listed)):
             return
         name, digest = new.model.name, new.model.digest

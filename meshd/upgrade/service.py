@@ -70,7 +70,7 @@ class UpgradeService:
     async def run(self) -> None:
         """Deliver orders until cancelled."""
         if self._failure:
-            self._tell(f"went back to {__version__} from the new build, because {self._failure}", "warning")
+            self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
         eager_until = 0.0
         while True:
             await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else LOOK_S)
@@ -125,7 +125,7 @@ class UpgradeService:
         if order.kind != AskBuild.KIND:
             by = self._roster.directory.label(sender)
             if refusal:
-                self._tell(f"refused an order of {by}: {refusal}", "warning")
+                self._log_line(f"refused an order of {by}: {refusal}", "warning")
                 raise Forbidden(refusal)
             if order.kind == BuildWheel.KIND:
                 self._begin(BuildWheel.read_untrusted(order), by)
@@ -139,7 +139,7 @@ class UpgradeService:
     def _begin(self, sent: BuildWheel, by: str) -> None:
         if self._phase not in ("idle", "prepared"):
             raise Conflict("it is being upgraded already")
-        self._tell(f"installing {sent.version} (build {sent.build[:12]}), sent by {by}")
+        self._log_line(f"installing {sent.version} (build {sent.build[:12]}), sent by {by}")
         self._phase, self._failure = "preparing", ""
         self._nursery.start_soon(self._prepare, sent)
 
@@ -155,7 +155,7 @@ class UpgradeService:
         except Exception as error:  # noqa: BLE001 - whatever a build holds, the running one goes on
             self._phase, self._prepared = "idle", None
             self._failure = str(error) if isinstance(error, InstallFailed) else repr(error)
-            self._tell(f"{sent.version} is not installed: {self._failure}", "warning")
+            self._log_line(f"{sent.version} is not installed: {self._failure}", "warning")
         else:
             self._phase, self._prepared = "prepared", (sent.build, place)
 
@@ -180,9 +180,9 @@ class UpgradeService:
             await trio.sleep(_ANSWERED_S)
             self.leave.set()
 
-        self._tell(text)
+        self._log_line(text)
         self._phase = "leaving"
         self._nursery.start_soon(soon)
 
-    def _tell(self, text: str, level: str = "info") -> None:
+    def _log_line(self, text: str, level: str = "info") -> None:
         self._log.emit("upgrade", level=level, text=text)

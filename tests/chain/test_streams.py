@@ -14,8 +14,9 @@ from meshd.chain.messages import Ask, ChainMessage, LossReason
 from meshd.chain.streams import SessionStreams
 from meshd.errors import LinkLost
 from meshd.links.interface import Links
-from meshd.links.link import PeerLink, PeerStream
+from meshd.links.link import PeerLink
 from meshd.links.multiplex import Multiplexer
+from meshd.links.stream import PeerStream
 from meshd.vocabulary import NodeId, SessionId
 from tests.chain.steps import STEP, changed
 

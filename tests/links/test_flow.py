@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame
+from meshd.links.flow_control import BULK_EVERY, STREAM_WINDOW_BYTES, Outbox, ReceiveWindow, SendWindow
 from meshd.links.frame import MAX_CREDIT_BYTES, MAX_DATA_BYTES, Data, Fin, Ping
-from meshd.links.multiplex import BULK_EVERY, STREAM_WINDOW_BYTES, Outbox, ReceiveWindow, SendWindow
 
 
 def data(stream: int, tag: int, size: int) -> Data:

@@ -12,8 +12,9 @@ import trio.testing
 from meshd.errors import LinkLost, NeedRows, StreamCancelled
 from meshd.links.frame import MAX_BODY_BYTES
 from meshd.links.interface import Link, Message, Stream
-from meshd.links.link import PeerLink, PeerStream
+from meshd.links.link import PeerLink
 from meshd.links.multiplex import Multiplexer, Pinged
+from meshd.links.stream import PeerStream
 from meshd.vocabulary import NodeId
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)

@@ -6,7 +6,7 @@ import trio.testing
 
 from meshd.errors import StreamCancelled
 from meshd.links.interface import Message
-from meshd.links.link import SEND_AHEAD_BYTES, PeerStream
+from meshd.links.stream import SEND_AHEAD_BYTES, PeerStream
 from tests.links.test_link import ends, run
 
 

@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from meshd.chain.recovery import DirectoryReplicas, HopLiveness
+from meshd.chain.recovery import HopLiveness
+from meshd.chain.replicas import DirectoryReplicas
 from meshd.copies.placement import standbys
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.splits import RequestShape

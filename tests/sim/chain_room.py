@@ -33,7 +33,7 @@ from meshd.chain.effects import (
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
 from meshd.chain.pipeline import Speculation
-from meshd.chain.recovery import DirectoryReplicas
+from meshd.chain.replicas import DirectoryReplicas
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session
 from meshd.directory import Directory, Member

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 
 from meshd.chain.affinity import goes_back
-from meshd.chain.recovery import DirectoryReplicas, ReplacementPolicy
+from meshd.chain.recovery import ReplacementPolicy
+from meshd.chain.replicas import DirectoryReplicas
 from meshd.election.effects import AskHold, Drop, Load
 from meshd.election.elector import YIELD
 from meshd.election.messages import HoldAnswer, HoldRequest

@@ -31,6 +31,6 @@ def tail(count: int, cursor: str = "") -> tuple[list[str], str]:
     return lines, cursor
 
 
-def last_words() -> str:
+def last_log_lines() -> str:
     """Return the log's end, to explain a failed start."""
     return " | ".join(tail(3)[0])

@@ -36,13 +36,13 @@ def _look() -> dict[str, Any]:
     pid = service.running()
     answer: dict[str, Any] = {"pid": pid, "silent": "", "last_words": ""}
     if pid is None:
-        return {**answer, "silent": "meshd does not run", "last_words": logs.last_words()}
+        return {**answer, "silent": "meshd does not run", "last_words": logs.last_log_lines()}
     try:
         peers = ask("/mesh/peers")
         answer |= {"status": ask("/status"), "hive": ask("/mesh/hive"), "self": peers["self"], "peers": peers["peers"]}
         answer |= _by_model(peers["self"] or {}, peers["peers"])
     except (OSError, ValueError, http.client.HTTPException) as error:
-        return {**answer, "silent": f"meshd (pid {pid}) does not answer: {error}", "last_words": logs.last_words()}
+        return {**answer, "silent": f"meshd (pid {pid}) does not answer: {error}", "last_words": logs.last_log_lines()}
     return answer
 
 

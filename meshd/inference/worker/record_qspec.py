@@ -228,14 +228,14 @@ def main(arguments: list[str]) -> int:
     system.lower_priority(_NICE)
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
     try:
-        record(given.folder, given.out, _tell, given.draft)
+        record(given.folder, given.out, _print_progress, given.draft)
     except MeshdError as error:
         sys.stderr.write(f"{error.message}\n")
         return 1
     return 0
 
 
-def _tell(done: int, total: int) -> None:
+def _print_progress(done: int, total: int) -> None:
     sys.stdout.write(f"{done} {total}\n")
     sys.stdout.flush()
 

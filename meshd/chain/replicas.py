@@ -1,0 +1,226 @@
+"""The replicas that the directory offers to a session, and the layers that are still on their way. Pure.
+
+Every call re-reads the directory, which changes during an answer. Only the arithmetic of routed nodes is cached: a dead node
+may leave the directory before it is replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from meshd.directory import Directory, Member
+from meshd.routing.candidates import missing as uncovered
+from meshd.routing.planner import Planner
+from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route
+
+AGAIN_S: Final = 5.0  # when to ask again for layers of which no progress was seen
+LONGEST_S: Final = 60.0
+
+
+def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -> float | None:
+    """Return the loading progress of the ``missing`` layers, 0..1; None unless each is on its way to some node.
+
+    Loaded but unproven layers count as 1.
+    """
+    coming = [
+        (member.advert.offer.loading.layers, member.advert.offer.loading.progress)
+        if member.advert.offer.loading is not None
+        else (member.advert.offer.layers, 1.0)
+        for member in directory.members.values()
+        if member.advert.offer.digest == digest and member.state is NodeStatus.ALIVE and member.incompatible is None
+        if member.advert.offer.loading is not None or (member.admitted is None and not member.advert.draining)
+    ]
+    shares = [
+        max((share for layers, share in coming if layers is not None and layer in layers), default=None)
+        for gap in missing
+        for layer in range(gap.start, gap.end)
+    ]
+    known = [share for share in shares if share is not None]
+    return sum(known) / len(known) if known and len(known) == len(shares) else None
+
+
+def undecided(directory: Directory, spec: ModelSpec) -> bool:
+    """True while a node with room for a layer of the model neither holds nor loads any: it starts, or waits for its election."""
+    layer_mb = min(spec.layer_bytes, default=0) / MB
+    return any(
+        member.advert.offer.layers is None
+        and member.advert.offer.loading is None
+        and member.advert.may_hold(spec.digest)
+        and member.advert.capability.capacity_mb > layer_mb
+        and member.state is NodeStatus.ALIVE
+        and member.incompatible is None
+        and not member.advert.draining
+        for member in directory.members.values()
+    )
+
+
+class LoadingPace:
+    """Estimates the retry delay for loading layers from their progress between requests."""
+
+    def __init__(self) -> None:
+        self._missing: tuple[LayerRange, ...] = ()
+        self._from, self._since = 0.0, 0.0
+
+    def left_s(self, missing: Iterable[LayerRange], progress: float, now: float) -> float:
+        if tuple(missing) != self._missing or progress < self._from:
+            self._missing, self._from, self._since = tuple(missing), progress, now
+        done = progress - self._from
+        return AGAIN_S if done <= 0.0 else min(LONGEST_S, max(1.0, (1.0 - progress) * (now - self._since) / done))
+
+
+def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
+    """The nodes that would draw without the constraint if they ran the end of ``layers``."""
+    offers = ((node, member.advert.offer) for node, member in directory.members.items())
+    return {
+        node
+        for node, offer in offers
+        if not offer.guides and offer.layers and offer.layers.end == offer.num_layers == layers.end
+    }
+
+
+def blind_nodes(directory: Directory) -> set[NodeId]:
+    """The nodes whose version cannot compute the rows of pictures."""
+    return {node for node, member in directory.members.items() if not member.advert.offer.takes_pictures}
+
+
+class DirectoryReplicas:
+    """Replicas of the model ``digest``; for a ``guided`` request, only exits that read guides.
+
+    For a request with earlier ``answers``, a released node counts as another arithmetic: it would read them in blocks.
+    """
+
+    def __init__(
+        self,
+        planner: Planner,
+        directory: Callable[[], Directory],
+        digest: str,
+        route: Route = (),
+        *,
+        guided: bool = False,
+        answers: bool = False,
+        pictures: bool = False,
+    ) -> None:
+        self._guided, self._answers, self._pictures = guided, answers, pictures
+        self._planner = planner
+        self._directory = directory
+        self._digest = digest
+        self._standbys: list[tuple[NodeId, LayerRange]] = []
+        self._ariths: dict[NodeId, str] = {}
+        self._remember(route)
+
+    def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
+        if self._guided:
+            avoid = {*avoid, *unguided_exits(self._directory(), layers)}
+        if self._pictures:
+            avoid = {*avoid, *blind_nodes(self._directory())}
+        released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
+        if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
+            return found
+        found = self._planner.replace(self._directory(), self._digest, layers, avoid=avoid, arith=arith, now=now)
+        if found:
+            found = self._over_standbys(layers, found, avoid=avoid, arith=arith, now=now) or found
+        self._remember(found or ())
+        return found
+
+    def _over_standbys(
+        self, layers: LayerRange, plain: Route, *, avoid: Collection[NodeId], arith: str, now: float
+    ) -> Route | None:
+        """A route over the standbys that are well, with other replicas between them. Never less exact than ``plain``."""
+        directory, exact = self._directory(), all(self.arith(hop.node_id) == arith for hop in plain)
+        hops = [
+            Hop(node, part, member.advert.offer.generation)
+            for node, part in self._standbys
+            if layers.covers(part) and node not in avoid and (self.arith(node) == arith or not exact)
+            for member in directory.replicas(part, self._digest)
+            if member.node_id == node and member.state is NodeStatus.ALIVE and not member.health.yielding
+        ]
+        if not hops:
+            return None
+        for gap in uncovered([hop.layers for hop in hops], layers):
+            hops += self._planner.replace(directory, self._digest, gap, avoid=avoid, arith=arith, now=now) or ()
+        whole = sum(len(hop.layers) for hop in hops) == len(layers)
+        return tuple(sorted(hops, key=lambda hop: hop.layers)) if whole else None
+
+    def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
+        for node, part in standbys:
+            if layers.covers(part):
+                self._standbys = [*(old for old in self._standbys if not old[1].overlaps(part)), (node, part)]
+
+    def copies(self, node: NodeId) -> bool:
+        member = self._directory().get(node)
+        return member is not None and bool(member.advert.offer.layout)
+
+    def follows_turns(self, node: NodeId) -> bool:
+        member = self._directory().get(node)
+        return member is not None and member.advert.offer.follows_turns
+
+    def _misreads(self, node: NodeId) -> bool:
+        member = self._directory().get(node) if self._answers else None
+        # The rehearsal model has only one kind of kernel.
+        return member is not None and not member.advert.offer.follows_turns and member.advert.offer.arith != "hash"
+
+    def pending(self, layers: LayerRange) -> bool:
+        return any(self._may_serve_soon(member, layers) for member in self._directory().members.values())
+
+    def _may_serve_soon(self, member: Member, layers: LayerRange) -> bool:
+        held = member.advert.offer.layers
+        return (
+            member.state is NodeStatus.ALIVE
+            and member.admitted is None
+            and member.incompatible is None
+            and member.advert.offer.digest == self._digest
+            and held is not None
+            and held.start < layers.end
+            and layers.start < held.end
+        )
+
+    def arith(self, node: NodeId) -> str:
+        member = self._directory().get(node)
+        if member is None:
+            return self._ariths.get(node, "")
+        return member.advert.offer.arith + (" in blocks" if self._misreads(node) else "")
+
+    def _remember(self, route: Route) -> None:
+        self._ariths.update({hop.node_id: self.arith(hop.node_id) for hop in route})
+
+    def stamp(self, node: NodeId) -> tuple[int, int] | None:
+        member = self._directory().get(node)
+        return (member.advert.epoch, member.advert.offer.generation) if member else None
+
+    def draining(self, node: NodeId) -> bool:
+        """True for a node that `must_leave`, or that yields while others with its arithmetic have its layers."""
+        member = self._directory().get(node)
+        if member is not None and member.health.yielding and (layers := member.advert.offer.layers) is not None:
+            others = [
+                each.advert.offer.layers
+                for each in self._directory().holders(self._digest)
+                if each.state is NodeStatus.ALIVE and not each.health.yielding
+                if each.advert.offer.layers is not None and self.arith(each.node_id) == self.arith(node)
+            ]
+            if not uncovered(others, layers):
+                return True
+        return self.must_leave(node)
+
+    def must_leave(self, node: NodeId) -> bool:
+        member = self._directory().get(node)
+        if member is None:
+            return False
+        return member.advert.draining or member.state is NodeStatus.DRAINING or member.admitted is False
+
+    def expected_s(self, route: Route, rows: int) -> float:
+        total_ms = self._directory().crossing_ms(hop.node_id for hop in route)
+        for hop in route:
+            member = self._directory().get(hop.node_id)
+            if member is None:
+                continue
+            claim = member.advert.capability
+            per_layer = claim.layer_ms_1 if rows == 1 else claim.layer_ms_64 * max(1.0, rows / 64.0)
+            total_ms += per_layer * len(hop.layers)
+        return total_ms / 1000.0
+
+    def far_ms(self, node: NodeId) -> float:
+        return self._directory().far_ms(node)
+
+    def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
+        self._planner.penalise(node, reporter=reporter, now=now)
