@@ -17,7 +17,6 @@ import typer
 
 from meshd.cli import background
 from meshd.cli.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
-from meshd.cli.models import quiet_retries
 from meshd.cli.qspec import can_record, record
 from meshd.errors import LocalError, MeshdError
 from meshd.identity.state_folder import holder_of
@@ -69,7 +68,7 @@ def verify(
     reports = []
     for name in names:
         report, path, began = ModelCheck(name, store.digests()[name]), store.folder_of(name), time.time()
-        with bars() as progress, quiet_retries():
+        with bars() as progress:
             try:
                 _verify(report, store, path, folder, progress)
             except MeshdError as error:

@@ -53,6 +53,8 @@ RANGE_BYTES = (
 _NO_REASON: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
+_NO_CONNECTION: Final = {"ConnectError", "ConnectTimeout", "ProxyError"}
+_BROKEN_LINE: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError"}
 _READ_BYTES: Final = 4 << 20
 _FOR_NOW: Final = (408, 425, 429)  # retryable statuses
 
@@ -101,6 +103,7 @@ class HubRepository:
         )  # @main gets past a damaged one
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
+        self._reached = False
 
     def find_commit(self) -> str:
         """The commit that the revision stands for now."""
@@ -210,7 +213,7 @@ class HubRepository:
         url = huggingface_hub.hf_hub_url(self.repository, name, revision=self.commit, endpoint=self.endpoint)
         about = self._ask(
             f"{self.repository}/{name}",
-            lambda: huggingface_hub.get_hf_file_metadata(url, endpoint=self.endpoint, retry_on_errors=True),
+            lambda: huggingface_hub.get_hf_file_metadata(url, endpoint=self.endpoint),
         )
         if about is None:
             return None
@@ -225,7 +228,7 @@ class HubRepository:
 
         settle_proxies(self.endpoint)
         try:
-            return self._patiently(ask)
+            return self._with_retries(ask)
         except errors.GatedRepoError as error:
             raise ModelRefused(
                 f"{self.repository} is gated: accept its terms on {self.endpoint}, then set HF_TOKEN"
@@ -251,6 +254,23 @@ class HubRepository:
             raise LocalError(
                 f"{self.endpoint} cannot be reached for {self.repository}: {error_line(error)}; {suspects(self.endpoint, error)}"
             ) from error
+
+    def _with_retries(self, ask: Callable[[], T]) -> T:
+        """Call ``ask`` again after a failure that may pass. If no connection was ever made, the device is offline."""
+        for attempt in range(ATTEMPTS - 1):
+            try:
+                answer = self._patiently(ask)
+            except Exception as error:  # as in _ask
+                self._reached |= not _kinds(error) & _NO_CONNECTION
+                if not (self._reached and _may_pass(error)):
+                    raise
+                if attempt == 0:
+                    self._warn("the model hub does not answer; trying again")
+                time.sleep(PAUSE_S * 2**attempt)
+            else:
+                self._reached = True
+                return answer
+        return self._patiently(ask)
 
     def _patiently(self, ask: Callable[[], T]) -> T:
         """Call ``ask``, retrying after each rate-limit wait that the hub requests."""
@@ -425,6 +445,16 @@ def retry_after_s(error: BaseException) -> float | None:
         with contextlib.suppress(ValueError):
             return max(parsedate_to_datetime(said).timestamp() - time.time(), 0.0)
     return float(window[1]) if window else PAUSE_S
+
+
+def _kinds(error: Exception) -> set[str]:
+    """The names of an error's classes. They are the same in each HTTP client that a version of the library uses."""
+    return {kind.__name__ for kind in type(error).__mro__}
+
+
+def _may_pass(error: Exception) -> bool:
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    return status in (408, 500, 502, 503, 504) or bool(_kinds(error) & _BROKEN_LINE)
 
 
 def _key(remote: RemoteFile) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -235,6 +236,31 @@ def test_a_hub_that_asks_to_wait_is_asked_again_after_that(
     hub.busy = [("Retry-After", "7200")]
     with pytest.raises(LocalError, match="no more requests for 120 minutes"):
         pull("org/name", store, endpoint=hub.endpoint)
+
+
+def test_a_device_that_is_offline_says_so_at_once(store, monkeypatch):
+    monkeypatch.setattr("meshd.models.hub.ATTEMPTS", 5)
+    monkeypatch.setattr("meshd.models.hub.time", SimpleNamespace(sleep=pytest.fail))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(LocalError, match="cannot be reached"):
+            pull("org/name", store, endpoint=f"http://127.0.0.1:{closed.getsockname()[1]}", warn=pytest.fail)
+
+
+def test_a_hub_that_fails_for_a_while_is_asked_again(hub, store, monkeypatch):
+    slept, told = [], []
+
+    def sleep(seconds):
+        slept.append(seconds)
+        hub.refuses = 503 if len(slept) < 3 else 0
+
+    monkeypatch.setattr("meshd.models.hub.ATTEMPTS", 5)
+    monkeypatch.setattr("meshd.models.hub.PAUSE_S", 1.0)
+    monkeypatch.setattr("meshd.models.hub.time", SimpleNamespace(sleep=sleep))
+    hub.refuses = 503
+    assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
+    assert slept == [1.0, 2.0, 4.0]
+    assert sum("trying again" in line for line in told) == 1
 
 
 @pytest.mark.parametrize(("status", "kind"), [(403, ModelRefused), (451, ModelRefused), (425, LocalError)])
