@@ -46,8 +46,7 @@ def install(
     choice = None if engine is None else _SYNONYMS.get(engine.lower(), engine.lower())
     if choice not in (*ENGINE_CHOICES, None):
         raise UsageError(f"{engine!r} is not one of {', '.join(ENGINE_CHOICES)}; a model is fetched with `meshd pull`")
-    with suppress(OSError):  # the node reports a folder that it cannot use
-        state_dir(state).mkdir(mode=0o700, parents=True, exist_ok=True)  # so that meshd.toml can be put there
+    make_state_dir(state)
     added = add_engine(choice, background.settings(state_dir(state), ["--insecure-lan"]))  # it opens no port
     if added.how and restarts and (node := background.find(state_dir(state))):
         with node.client() as client:
@@ -58,6 +57,12 @@ def install(
         typer.echo(f"{choice if choice == 'torch-pypi' else 'torch'} is installed")
         if choice in (None, "auto"):
             typer.echo("GGUF models are smaller and faster; `meshd install gguf` adds their engine", err=True)
+
+
+def make_state_dir(given: Path | None = None) -> None:
+    """Make the state folder, so that ``meshd.toml`` can be put there before a node has run. The installer calls this too."""
+    with suppress(OSError):  # the node reports a folder that it cannot use
+        state_dir(given).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
 def add_engine(choice: str | None, settings: Config) -> Added:

@@ -482,6 +482,7 @@ def _run(source: str, engine: str | None, link: str | None, library: str | None,
         else:
             status = subprocess.call([program, "join", link, *answers])
         if status == 0 and not link:
+            output_of(_program("python"), "-Ic", "from meshd.cli.install import make_state_dir; make_state_dir()")
             note(
                 "meshd is installed; a node that runs takes it up with `meshd upgrade`"
                 if again

@@ -250,3 +250,16 @@ def test_an_environment_in_use_stays_where_there_is_no_proc(tmp_path, monkeypatc
     monkeypatch.setattr(bootstrap, "output_of", lambda *_: f"launchd\n{used}/bin/python -m meshd")
     bootstrap.delete_others(link)
     assert (used.exists(), unused.exists()) == (True, False)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="a shell script stands for the environment's Python")
+def test_an_installation_without_an_engine_has_a_folder_for_its_settings(tmp_path, monkeypatch):
+    for name, place in (("XDG_DATA_HOME", ""), ("XDG_BIN_HOME", "bin"), ("MESHD_STATE_DIR", "state")):
+        monkeypatch.setenv(name, str(tmp_path / place))
+    python = bootstrap._program("python")
+    python.parent.mkdir(parents=True)
+    python.write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+    python.chmod(0o755)
+    monkeypatch.setattr(bootstrap, "install", lambda _source: bootstrap._program("meshd"))
+    assert bootstrap.main([".", "--engine", "none"]) == 0
+    assert (tmp_path / "state").is_dir()
