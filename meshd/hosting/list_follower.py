@@ -8,6 +8,7 @@ that name's meaning in the whole room.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from itertools import islice
 from typing import Final
 
 import trio
@@ -79,6 +80,7 @@ class ListFollower:
         self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
         self._asked = {record.model.name: record.asked for record in room.table.records()}  # as last acted on
         self._doomed: dict[str, KnownModel] = {}
+        self._contexts_when_stopped: dict[str, int] = {}  # by digest, of the listed models that were unloaded here
         self._adopted: set[str] = set()  # each digest once, so that an unloaded one stays away
         hosts.meaning = room.table.meaning
         self._heard = trio.Event()
@@ -112,7 +114,8 @@ class ListFollower:
     def report(self) -> None:
         """Bring up to date what this node says of itself."""
         pulled = self.pulled() if self._config.follows_room else ()
-        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, self._expected.tokens, self._typed()))
+        contexts = dict(islice((self._contexts_when_stopped | self._expected.tokens).items(), MAX_LISTED))
+        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, contexts, self._typed()))
 
     def _typed(self) -> dict[str, str]:
         """The names that were typed on this device. Those of the node's settings win."""
@@ -162,6 +165,8 @@ class ListFollower:
         for record in self._table.listed():
             if self.host_of(record.model) is host:
                 self._room.own.stopped[record.model.name] = record.asked
+                if (spec := host.served.spec) is not None:
+                    self._contexts_when_stopped[spec.digest] = host.chain.context_length(spec)
         self.report()
 
     async def delete(self, known: KnownModel) -> None:
@@ -288,6 +293,8 @@ class ListFollower:
         own, names = self._room.own, {record.model.name for record in self._table.listed()}
         own.joined = [name for name in own.joined if name in names]
         own.stopped = {name: asked for name, asked in own.stopped.items() if name in names}
+        stopped = {record.model.digest for record in self._table.listed() if self._declined(record) == STOPPED}
+        self._contexts_when_stopped = {d: tokens for d, tokens in self._contexts_when_stopped.items() if d in stopped}
         self._unfetched = {name: why for name, why in self._unfetched.items() if name in names}
         self._refused = {name: why for name, why in self._refused.items() if name in names}
         for name, known in list(self._doomed.items()):

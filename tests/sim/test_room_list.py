@@ -95,6 +95,19 @@ async def test_a_model_that_was_stopped_on_its_only_device_returns_for_a_request
 
 
 @story
+async def test_a_model_that_is_stopped_on_one_device_keeps_the_context_that_the_room_held(script):
+    n1, n2 = await room_of(script, 1, 1)
+    await administer(n1, "load", model="hash:12,layer_mb=0.1", room=True)
+    await trio.sleep(10.0)
+    before = (await rows(n1))["hash:12"]
+    assert (before["state"], before["context_length"] < 8000) == ("ready", True)
+    await administer(n1, "unload", model="hash:12")
+    for _ in range(10):
+        assert {(await rows(each))["hash:12"]["context_length"] for each in (n1, n2)} == {before["context_length"]}
+        await trio.sleep(0.3)
+
+
+@story
 async def test_a_list_longer_than_a_node_serves_gives_its_places_to_what_is_asked(script):
     n1, n2 = await room_of(script, 600, 600)
     for layers in range(1, 9):
