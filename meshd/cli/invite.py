@@ -161,7 +161,7 @@ def join(
     ] = None,
     state: StateDir = None,
 ) -> None:
-    """Join a room with an invite: take the room's key, and start this device's node in the background.
+    """Join a room with an invite: take the mesh key, and start this device's node in the background.
 
     At a terminal it asks what the two switches leave open. Elsewhere they are off.
     A node that runs already is restarted. The key of another room is kept in a file beside the new one."""
@@ -185,7 +185,7 @@ def join(
         names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
     if not names:
         raise LocalError(
-            f"this device has the room's key but meets no other node, and keeps trying; let the mesh port of"
+            f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
             f" {invited.http.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
         )
     typer.echo(f"in the room with {', '.join(names)}; `meshd chat` asks it, `meshd stop` ends this device's node")
@@ -272,7 +272,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
     except Forbidden:
         if held is None:
             raise
-        typer.echo("the invite has ended, but this device has the room's key already", err=True)
+        typer.echo("the invite has ended, but this device has its mesh key already", err=True)
         return held.mesh_id()
     if ring is None or key not in ring.keys:
         consent.record(state, allowed=False)  # it was given to another room
@@ -286,7 +286,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
 
 
 def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
-    """Return the room's key and mesh addresses. Raises Forbidden for an invite that has ended, else LocalError."""
+    """Return the mesh key and the room's mesh addresses. Raises Forbidden for an invite that has ended, else LocalError."""
     key, ephemeral = exchange.invite_key(link.secret), secrets.token_bytes(32)
     try:
         body = _post_join(link.http, msgspec.json.encode(exchange.join_request(key, ephemeral)))

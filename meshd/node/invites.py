@@ -38,7 +38,7 @@ from meshd.vocabulary import Endpoint
 DEFAULT_TTL_S: Final = 3600
 
 _DEVICE_MAY: Final = (
-    "One device may join, once. It gets the room's key: it can then read prompts that pass through it,"
+    "One device may join, once. It gets the mesh key, the room's shared secret: it can then read prompts that pass through it,"
     " control every node and invite others."
 )
 _GUEST_MAY: Final = "Anyone with this link may ask the room and see its devices. They cannot join it or change it."

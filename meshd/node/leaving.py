@@ -18,7 +18,7 @@ def require_own_key(state: Path, key: Path) -> None:
 
 
 def forget_room(state: Path, key: Path) -> None:
-    """Delete the room's keys, addresses, invites and list of models, and the consent to its upgrades. Raises StateError."""
+    """Delete the mesh key, the room's addresses, invites and list, and the consent to its upgrades. Raises StateError."""
     with naming_the_folder(state):
         for path in (key, *(state / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, consent.FILE))):
             path.unlink(missing_ok=True)
