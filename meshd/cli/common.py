@@ -234,6 +234,11 @@ def typed(read: Callable[[TextIO], str]) -> str:
         raise UsageError("standard input is not UTF-8 text") from None
 
 
+def can_ask() -> bool:
+    """Whether somebody at a terminal would see a question and could answer it."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+
+
 def stdin_text() -> str:
     """All of standard input, which may be a file that Windows saved as UTF-16."""
 

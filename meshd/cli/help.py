@@ -20,6 +20,7 @@ EXAMPLES: Final = {
     "list": ("list", "list --json"),
     "ps": ("ps", "ps --url http://10.0.0.11:8090"),
     "stop": ("stop smollm2-135m", "stop smollm2-135m --room", "stop"),
+    "rm": ("rm smollm2-135m", "rm smollm2-135m --room"),
     "ask": ("ask why is the sky blue", 'ask "Name a colour." --model smollm2-360m', "ask - < question.txt"),
     "chat": ("chat", 'chat --model smollm2-360m --system "Answer in French."'),
     "invite": ("invite", "invite --ask-only --ttl 8h", "invite --revoke"),

@@ -16,9 +16,8 @@ from meshd.cli.choices import size_text, weight_mb
 from meshd.cli.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir
 from meshd.cli.loaded import foreign_urls, listed_in, reach
 from meshd.cli.loading import Document
-from meshd.cli.models import document_of
+from meshd.cli.models import document_of, held_mb
 from meshd.cli.ps import loaded_models, models_table
-from meshd.vocabulary import MB
 
 
 def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:
@@ -64,7 +63,7 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
 
 
 def _weights(row: Document) -> str:
-    size, held = size_text(row["weight_mb"]), row["layers_on_disk"]
+    size, held = size_text(row["weight_mb_on_disk"]), row["layers_on_disk"]
     return size if held == row["num_layers"] else f"{size} ({held} of {row['num_layers']} layers)"
 
 
@@ -82,7 +81,7 @@ def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json =
             model.name,
             str(model.spec.num_layers),
             model.spec.dtype,
-            str(model.disk_bytes // MB),
+            str(held_mb(model)),
             "yes" if model.qspec.exists() else "no",
             model.spec.digest,
         )

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+import typer
+
 from meshd.cli import background
 from meshd.cli.common import api_key, state_dir, urls_of
 from meshd.cli.loading import Document
@@ -79,6 +81,16 @@ def order(client: Client, action: str, **body: str | bool) -> Document:
         )
     answer: Document = client.post(f"/admin/{action}", body)
     return answer
+
+
+def unlist(room: Client, model: str, *, delete: bool = False) -> str:
+    """Take a model off the room's list, and return its name. ``delete``: all devices delete its files too."""
+    if listed_in(room) is None:
+        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
+    done = order(room, "unload", model=model, room=True, delete=delete)
+    if done["unreached"]:
+        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
+    return str(done["model"])
 
 
 def kept(folder: Path) -> dict[str, bool]:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -87,7 +86,7 @@ def pull(
         typer.echo(json.dumps(document_of(model)))
     else:
         typer.echo(
-            f"{label(model.name, name)} {model.spec.num_layers} layers {model.disk_bytes // MB} MB digest {model.spec.digest}"
+            f"{label(model.name, name)} {model.spec.num_layers} layers {held_mb(model)} MB digest {model.spec.digest}"
         )
 
 
@@ -128,7 +127,7 @@ def fetch(
     from meshd.models.pull import pull as pull_into
 
     before = store.digests()
-    with bars() as progress, quiet_retries():
+    with bars() as progress:
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
@@ -173,28 +172,6 @@ def fetch(
     return model
 
 
-@contextmanager
-def quiet_retries() -> Iterator[None]:
-    """Replace the two lines that the hub's library logs for each attempt by one warning in all."""
-    warned = False
-
-    def keep(entry: logging.LogRecord) -> bool:
-        nonlocal warned
-        text = entry.getMessage()
-        retrying = text.startswith("Retrying in")
-        if retrying and not warned:
-            warned = True
-            warn("the model hub does not answer; trying again")
-        return not retrying and "thrown while requesting" not in text
-
-    log = logging.getLogger("huggingface_hub.utils._http")
-    log.addFilter(keep)
-    try:
-        yield
-    finally:
-        log.removeFilter(keep)
-
-
 def document_of(model: StoredModel) -> dict[str, object]:
     """A row of ``meshd models --json``."""
     return {
@@ -206,16 +183,22 @@ def document_of(model: StoredModel) -> dict[str, object]:
         "num_layers": model.spec.num_layers,
         "boundaries": model.spec.boundaries(model.stride),
         "bytes": model.disk_bytes,
-        "layers_on_disk": _layers_on_disk(model),
+        "layers_on_disk": sum(map(len, _held(model))),
+        "weight_mb_on_disk": held_mb(model),
         "qspec": model.qspec.exists(),
         "revision": model.manifest.revision or None,
         "path": str(model.path),
     }
 
 
-def _layers_on_disk(model: StoredModel) -> int:
+def held_mb(model: StoredModel) -> int:
+    """The size that the commands show: that of the weights on this disk, without such files as the tokenizer."""
+    return -(-sum(map(model.spec.weight_bytes, _held(model))) // MB)
+
+
+def _held(model: StoredModel) -> Sequence[LayerRange]:
     """A node fetches only the layers that it serves. A damaged folder has none."""
     try:
-        return sum(map(len, model.open().held()))
+        return model.open().held()
     except MeshdError:
-        return 0
+        return ()

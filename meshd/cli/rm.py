@@ -1,46 +1,116 @@
-"""``meshd rm``: delete models from this device, and say where they remain."""
+"""``meshd rm``: delete models from this device, or from all devices of the room."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from meshd.cli import background
-from meshd.cli.common import ModelsDir, StateDir, model_name, state_dir, warn
-from meshd.cli.loaded import last_known_list
+from meshd.cli import background, own_node
+from meshd.cli.common import ModelsDir, StateDir, can_ask, model_name, state_dir, warn
+from meshd.cli.loaded import last_known_list, unlist
 from meshd.cli.loading import models_of, present
+from meshd.cli.models import held_mb
+from meshd.client import RequestFailed
 from meshd.dtypes import SAFETENSORS
+from meshd.errors import ModelNotFound, StateError, UsageError
 from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
 from meshd.models.manifest import as_dtype
-from meshd.models.names import ascii_name
-from meshd.models.store import StoredModel
+from meshd.models.names import ascii_name, find_model
+from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, stored_name
 
 
 def remove(
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names as `meshd models` shows them.")],
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names as `meshd list` shows them.")],
+    in_room: Annotated[
+        bool | None,
+        typer.Option(
+            "--room/--here", help="Unload and delete them on all devices of the room; or only delete them here."
+        ),
+    ] = None,
     state: StateDir = None,
     models_dir: ModelsDir = None,
 ) -> None:
-    """Delete models from this device."""
+    """Delete models from this device, or from all.
+
+    If the room has run a model, it asks at a terminal whether all devices are to delete it."""
+    if in_room and models_dir is not None:
+        raise UsageError("--room deletes from the store of each node, so leave out --models-dir")
     folder = state_dir(state)
     store = background.store(folder, models_dir)
+    asks = in_room is None and models_dir is None and can_ask()
     for meant in dict.fromkeys([store.name_of(model_name(ascii_name(name))) for name in names]):
-        model = store.find(meant)
-        server = _server_of(model, folder) if model is not None else None
-        typer.echo(f"removed {meant}: {store.remove(meant) // MB} MB freed")
-        if others := _neighbours(folder):
-            warn(f"what {', '.join(others)} may have of {meant} stays there: run `meshd rm {meant}` on each device")
-        if meant in map(stored_name, last_known_list(folder)):
-            warn(f"{meant} is still on the room's list: `meshd stop {meant} --room` takes it off")
-        if server is not None:
-            warn(
-                f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
-                " settings or its room ask for the model, its next start fetches it again"
+        served_as = _names_in_room(meant, store, folder)
+        if in_room or (asks and served_as and _agrees(meant, folder)):
+            _remove_everywhere(meant, served_as, store, folder)
+        elif served_as and meant not in store.names() and "@" not in meant:
+            raise ModelNotFound(
+                f"this device has no files of {meant}: `meshd rm {meant} --room` deletes it on all devices"
             )
+        else:
+            _remove_here(meant, store, folder)
+
+
+def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
+    """The names under which a model is or was on the room's list, one for each dtype."""
+    from meshd.room_list import service as room_list
+    from meshd.room_list.messages import Listing
+
+    with suppress(StateError):  # the node takes the list from the others
+        names = [each.model.name for each in room_list.read(state).records if each.listing is not Listing.DELETED]
+        stored = meant if meant in store.names() else find_model(meant, [stored_name(name) for name in names])
+        return [name for name in names if stored_name(name) == stored]
+    return []
+
+
+def _agrees(meant: str, state: Path) -> bool:
+    """Ask whether the room is to give a model up, if that would make a difference."""
+    if others := _neighbours(state):
+        return typer.confirm(f"Delete {meant} on {', '.join(others)} too?", err=True)
+    listed = meant in map(stored_name, last_known_list(state))
+    return listed and typer.confirm(f"Take {meant} off the room's list, and delete it on all devices?", err=True)
+
+
+def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
+    """The node goes first, because it would fetch a listed model again."""
+    model = store.find(meant)
+    size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
+    with own_node.ensure(state).client() as room:
+        for name in served_as or [meant]:
+            try:
+                unlist(room, name, delete=True)
+            except RequestFailed as error:  # the room knows nothing of a damaged model that it never ran
+                if error.http_status != ModelNotFound.status or meant not in store.names():
+                    raise
+    if meant in store.names():
+        store.remove(meant)
+    freed = _freed(size_bytes, weights_mb) if model and not model.path.exists() else "0 MB freed"
+    typer.echo(f"removed {meant} from the room; on this device {freed}")
+
+
+def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
+    model = store.find(meant)
+    server, weights_mb = (_server_of(model, state), held_mb(model)) if model else (None, 0)
+    typer.echo(f"removed {meant}: {_freed(store.remove(meant), weights_mb)}")
+    if others := _neighbours(state):
+        warn(f"what {', '.join(others)} may have of {meant} stays there: `meshd rm {meant} --room` deletes that too")
+    if meant in map(stored_name, last_known_list(state)):
+        warn(f"{meant} is still on the room's list: `meshd stop {meant} --room` takes it off")
+    if server is not None:
+        warn(
+            f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
+            " settings or its room ask for the model, its next start fetches it again"
+        )
+
+
+def _freed(size_bytes: int, weights_mb: int) -> str:
+    other_mb = size_bytes // MB - weights_mb
+    parts = f" ({weights_mb} MB of weights, {other_mb} MB of other files)" if weights_mb and other_mb > 0 else ""
+    return f"{size_bytes // MB} MB freed{parts}"
 
 
 def _neighbours(state: Path) -> list[str]:

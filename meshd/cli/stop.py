@@ -9,9 +9,9 @@ from typing import Annotated
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import NodeUrl, StateDir, state_dir
+from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir
 from meshd.cli.install import reported
-from meshd.cli.loaded import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning
+from meshd.cli.loaded import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning, unlist
 from meshd.cli.loading import Document, models_of, own_model, present
 from meshd.client import Client
 from meshd.doctor.finding import span
@@ -31,12 +31,17 @@ def _keep(folder: Path, names: Mapping[str, bool]) -> None:
 def stop(
     model: Annotated[str | None, typer.Argument(help="A name as `meshd ps` shows it.")] = None,
     in_room: Annotated[
-        bool, typer.Option("--room", help="Take the model off the room's list: all nodes unload it.")
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--room/--here", help="Take the model off the room's list, so that all nodes unload it; or only this one."
+        ),
+    ] = None,
     url: NodeUrl = None,
     state: StateDir = None,
 ) -> None:
-    """Unload a model on this device. Without a model, end this device's node. Other nodes take over running answers."""
+    """Unload a model on this device. Without a model, end this device's node. Other nodes take over running answers.
+
+    If other devices run the model too, it asks at a terminal whether they are to stop it as well."""
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
@@ -47,37 +52,43 @@ def stop(
         return
     room = reach(foreign, folder)
     if room is None:
-        typer.echo(_forget(folder, model or "", in_room=in_room))
+        typer.echo(_forget(folder, model or "", in_room=bool(in_room)))
         return
     with room:
         if model is None:
             order(room, "stop")
             typer.echo(f"the node at {foreign[0]} is stopping")
-            return
-        listed = listed_in(room)
-        if in_room:
-            _unlist(room, model, listed)
-            return
-        status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
-        meant = find_model(name, listed or ())
-        everywhere = meant and f"`meshd stop {meant} --room` takes it off the room's list"
-        own = own_model(status, name)
-        others = [peer for peer in present(peers) if peer is not peers["self"]]
-        theirs = {peer["name"]: its for peer in others if (its := own_model(peer, own["model"] if own else name))}
-        elsewhere = ", ".join(theirs)
-        if own is None and everywhere:
-            raise LocalError(f"{model[:200]!r} is not loaded on this node; {everywhere}")
-        if own is None and elsewhere:
-            raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
-        if own is None:
-            served = ", ".join(each["model"] for each in models_of(status)) or "no model"
-            raise LocalError(
-                f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone ends the node"
-            )
+        elif in_room:
+            _unlist(room, model)
+        else:
+            _unload(room, model, asks=in_room is None and can_ask())
+
+
+def _unload(room: Client, model: str, *, asks: bool) -> None:
+    """Unload a model on one node. With ``asks``, offer to take a listed model off the other devices too."""
+    status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
+    own, listed = own_model(status, name), find_model(name, listed_in(room) or ())
+    others = [peer for peer in present(peers) if peer is not peers["self"]]
+    theirs = {peer["name"]: its for peer in others if (its := own_model(peer, own["model"] if own else name))}
+    elsewhere = ", ".join(theirs)
+    if own is not None:
         order(room, "unload", model=own["model"])
-    typer.echo(f"unloaded {own['model']}")
-    if elsewhere:
-        typer.echo(f"{_left_behind(own, theirs)}; {everywhere or 'stop it there too'}", err=True)
+        typer.echo(f"unloaded {own['model']}")
+    question = f"{listed} runs on {elsewhere}{' too' if own else ''}. Stop it in the whole room?"
+    if asks and listed and theirs and typer.confirm(question, default=True, err=True):
+        _unlist(room, listed)
+        return
+    everywhere = listed and f"`meshd stop {listed} --room` takes it off the room's list"
+    if own is not None:
+        if theirs:
+            typer.echo(f"{_left_behind(own, theirs)}; {everywhere or 'stop it there too'}", err=True)
+    elif everywhere:
+        raise LocalError(f"{model[:200]!r} is not loaded on this node; {everywhere}")
+    elif theirs:
+        raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
+    else:
+        served = ", ".join(each["model"] for each in models_of(status)) or "no model"
+        raise LocalError(f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone ends the node")
 
 
 def _left_behind(own: Document, theirs: Mapping[str, Document]) -> str:
@@ -92,13 +103,8 @@ def _left_behind(own: Document, theirs: Mapping[str, Document]) -> str:
     )
 
 
-def _unlist(room: Client, model: str, listed: Mapping[str, Document] | None) -> None:
-    if listed is None:
-        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
-    done = order(room, "unload", model=model, room=True)
-    typer.echo(f"took {done['model']} off the room's list")
-    if done["unreached"]:
-        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
+def _unlist(room: Client, model: str) -> None:
+    typer.echo(f"took {unlist(room, model)} off the room's list")
 
 
 def _end_node(folder: Path) -> str:

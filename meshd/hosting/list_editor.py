@@ -229,7 +229,11 @@ class ListEditor:
         """
         await self._follower.look()
         listed = {record.model.name: record.model for record in self._room.table.listed()}
-        known, own = self.known() if delete else listed, [host.name for host in self._hosts if host.name]
+        # Devices keep their layers of a model that has left the list, even if none has all of it any more.
+        former = {
+            each.model.name: each.model for each in self._room.table.records() if each.listing is Listing.UNLISTED
+        }
+        known, own = former | self.known() if delete else listed, [host.name for host in self._hosts if host.name]
         name = find_model(typed.partition(",")[0], [*known, *own, *self._additions])
         if name is None:
             raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{self._hint(typed, listed)}", param="model")

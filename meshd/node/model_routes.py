@@ -64,9 +64,12 @@ class ModelRoutes:
     async def _unload(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         model = _name(fields, "model")
+        delete = fields.flag("delete")
         if fields.flag("room"):
-            name, unreached = await self._editor.remove(model, delete=False)
+            name, unreached = await self._editor.remove(model, delete=delete)
             return json_response({"model": name, "unreached": unreached})
+        if delete:
+            raise CallerError('delete is for all devices, so it needs "room": true', param="delete")
         if (host := self._hosts.find(model.partition(",")[0])) is not None:
             self._follower.stop(host)
         return json_response({"model": await self._hosts.unload(model)})

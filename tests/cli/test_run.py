@@ -12,7 +12,7 @@ from meshd.cli import ask, background, run
 from meshd.identity.state_folder import holder_of
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
-from tests.models.checkpoints import write_model
+from tests.models.checkpoints import llama_plans, plan, write_model
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 
@@ -92,8 +92,8 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     mesh = meshd("status", "--json", "--url", node.url)["mesh"]
     assert first.out == meshd("run", "why not?", "--state-dir", "two", "--join", mesh).out
     assert first.out == meshd("run", "why not?", "--state-dir", "none", "--url", node.url).out
-    plan = meshd("plan", "hash:14", "--json")
-    assert (plan["covered"], [node["capacity_mb"] for node in plan["nodes"]]) == (True, [1000, 1000])
+    planned = meshd("plan", "hash:14", "--json")
+    assert (planned["covered"], [node["capacity_mb"] for node in planned["nodes"]]) == (True, [1000, 1000])
     meshd("run", "hash:4", "--state-dir", "two")
     assert "it still runs on " in meshd("stop", "hash:4", "--state-dir", "two").err
     assert "meshd stop hash:4 --room" in meshd("stop", "hash:4", "--state-dir", "two", status=1).err
@@ -181,12 +181,38 @@ def test_another_file_of_the_wanted_model_is_named_before_a_download(meshd, tmp_
     assert "`meshd run SmolLM2-360M-Instruct-mine` needs no download" in meshd("run", "smollm2-360m", status=1).err
 
 
-def test_rm_says_that_other_devices_keep_their_files(meshd, tmp_path):
-    pull(str(write_model(tmp_path / "a")), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
-    with background.start(Path("one")).client() as one:
-        background.start(Path("two"), ["--join", one.get("/status")["mesh"], "--name", "two"])
-        until(lambda: one.get("/mesh/peers")["peers"], "the nodes have met")
-    assert "what two may have of a stays there" in meshd("rm", "a").err
+def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, monkeypatch):
+    one, two = stores = [ModelStore.under(tmp_path / device) for device in ("one", "two")]
+    source = write_model(tmp_path / "a")
+    for store in stores:
+        pull(str(source), store, record=lambda _folder: None)
+    with background.start(Path("one")).client() as room:
+        background.start(Path("two"), ["--join", room.get("/status")["mesh"], "--name", "two"])
+        until(lambda: room.get("/mesh/peers")["peers"], "the nodes have met")
+        assert "what two may have of a stays there" in meshd("rm", "a").err
+        until(lambda: room.get("/v1/models")["data"], "the model of two is known")
+    assert (list(one.names()), list(two.names())) == ([], ["a"])
+    assert "removed a from the room" in meshd("rm", "a", "--room").out
+    until(lambda: not two.names(), "two has deleted it")
+
+    monkeypatch.setattr("meshd.cli.stop.can_ask", lambda: True)
+    meshd("run", "hash:2")
+    until(lambda: len(meshd("ps", "--json")[0]["nodes"]) == 2, "both hold it")
+    declined = meshd("stop", "hash:2", stdin=b"n\n")
+    assert "Stop it in the whole room?" in declined.err
+    assert "it still runs on two" in declined.err
+    assert "?" not in meshd("stop", "hash:2", "--here", status=1).err
+    assert "took hash:2 off the room's list" in meshd("stop", "hash:2", stdin=b"\n").out
+    until(lambda: not meshd("ps", "--json"), "no node has it")
+
+
+def test_every_command_gives_one_size_for_a_model(meshd, tmp_path):
+    source = write_model(tmp_path / "a", [*llama_plans(), plan("model.layers.0.big.weight", (1 << 20,))])
+    model = pull(str(source), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
+    (model.path / "notes").write_bytes(bytes(5 << 20))
+    assert " 3 MB " in meshd("list").out
+    assert meshd("models").out.splitlines()[1].split()[3] == "3"
+    assert meshd("rm", "a").out == "removed a: 7 MB freed (3 MB of weights, 4 MB of other files)\n"
 
 
 @pytest.mark.gguf
