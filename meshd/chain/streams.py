@@ -1,8 +1,11 @@
 """Transport of chain messages: one bidirectional stream per (session, peer), opened by the first sender.
 
 Owns the streams and their message order, and reads only a message's address. `send` never blocks: under backpressure, messages
-queue for the stream's writer task. Large steps and fills use a separate stream on the bulk connection. A broken stream is
-dropped, so the next message redials. It is reported once per attempt with a message in flight or queued.
+queue for the stream's writer task. A broken stream is dropped, so the next message redials. It is reported once per attempt
+with a message in flight or queued.
+
+Large steps and fills use a separate stream on the bulk connection, and so does a small one that continues them. Otherwise the
+last rows of a prompt would overtake the others, and each stage would begin only when the one before had read it all.
 
 A message that cannot reach the entry directly is forwarded through ``via``. Loopback messages are queued, so a core is never
 re-entered while its effects run. Those caused by a peer's message are delivered right after it.
@@ -30,6 +33,7 @@ _WITH_ROWS: Final = (Step, Fill)
 Deliver = Callable[[NodeId, ChainMessage], None]
 Report = Callable[[SessionId, NodeId, LossReason, int | None], None]
 _Place = tuple[SessionId, NodeId, bool]
+_Rows = tuple[str, int, int]  # a message's kind and attempt, and a position
 
 
 class _Outbox:
@@ -40,6 +44,7 @@ class _Outbox:
         self.put, self.take = trio.open_memory_channel[ChainMessage](OUTBOX)
         self.waiting = 0  # messages that were put and are not yet sent
         self.attempt: int | None = None
+        self.sequel: _Rows | None = None  # where the rows begin that are expected to follow the last ones
 
     def offer(self, message: ChainMessage) -> bool:
         """Send ``message`` now if nothing goes before it and the stream has room."""
@@ -94,12 +99,14 @@ class SessionStreams:
             return
         if via is not None and via != to and self._links.live(to) is None:
             to = via
-        bulk = isinstance(message, _WITH_ROWS) and message.n > BULK_ROWS
+        bulk = isinstance(message, _WITH_ROWS) and self._is_bulk(to, message)
         place = (message.session, to, bulk)
         outbox = self._outboxes.get(place)
         if outbox is None:
             outbox = self._outboxes[place] = _Outbox()
             self._start(place, outbox)
+        if bulk and isinstance(message, _WITH_ROWS):
+            outbox.sequel = _sequel(message)
         if outbox.offer(message):
             return
         try:
@@ -139,6 +146,12 @@ class SessionStreams:
                     self._drop(place, outbox)
 
     # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _is_bulk(self, to: NodeId, message: Step | Fill) -> bool:
+        if message.n > BULK_ROWS:
+            return True
+        outbox = self._outboxes.get((message.session, to, True))
+        return outbox is not None and outbox.sequel == (message.KIND, message.attempt, message.start)
 
     def _start(self, place: _Place, outbox: _Outbox) -> None:
         if self._nursery is not None:
@@ -246,6 +259,13 @@ class SessionStreams:
         outbox.take.close()
         for attempt in attempts:
             self._lost(place[0], place[1], why, attempt)
+
+
+def _sequel(message: Step | Fill) -> _Rows | None:
+    """Nothing follows a step that draws a token until that has come back."""
+    if isinstance(message, Step) and message.emit and message.end >= message.plan.prompt_len:
+        return None
+    return message.KIND, message.attempt, message.end
 
 
 def _nothing() -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
+from meshd.chain.hop import FILL_ROWS
 from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
+from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
@@ -314,6 +316,39 @@ def test_deadlines() -> None:
 
 
 BOOK = tuple(7 * i % 250 for i in range(7800))
+
+
+@pytest.mark.parametrize("last_rows", [1, 16, 17])
+def test_the_last_rows_of_a_prompt_do_not_overtake_the_others(last_rows) -> None:
+    prompt = LONG[: 8 * CHUNK_ROWS + last_rows]
+
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room)
+            out = await room.ask(9, GenerationRequest(prompt, 4))
+            assert out.tokens == reference(prompt, 4, LAYERS)
+            assert "chain.need" not in {message.kind for _, _, message in room.net.log}
+
+    run(main)
+
+
+def test_the_last_rows_of_a_replay_do_not_overtake_the_others() -> None:
+    prompt = LONG[: 4 * FILL_ROWS + 1]
+
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room)
+            async with room.nodes[9].service.generate(GenerationRequest(prompt, 8)) as events:
+                tokens = []
+                async for event in events:
+                    if isinstance(event, Tokens):
+                        if not tokens:
+                            room.kill(2)
+                        tokens += [choice.token for choice in event.choices]
+            assert tokens == reference(prompt, 8, LAYERS)
+            assert sum(message.kind == "chain.need" for _, _, message in room.net.log) == 1
+
+    run(main)
 
 
 def test_a_prompt_that_takes_minutes_is_answered() -> None:
