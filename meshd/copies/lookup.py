@@ -39,7 +39,8 @@ from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
 WORTH_S: Final = 0.1
-LOCATE_S: Final = 0.25  # the longest wait for a peer's answer
+LOCATE_S: Final = 0.25  # the usual wait for the peers' answers
+PATIENCE: Final = 0.05  # while no peer has anything, a late answer is worth this share of the compute time
 GRACE: Final = 0.25  # the share of the compute time that a lookup may lose
 SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for this long
 MAX_ASKED: Final = 16
@@ -85,6 +86,7 @@ class StateLookup:
                 break
             alive()
             found = await find(engine, opening.layers, wanted, kept.have)
+            alive()
             with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
                 kept = await self._fetch(engine, opening, wanted, found, kept=kept, alive=alive)
         return kept
@@ -144,7 +146,7 @@ class StateLookup:
     # --- asking peers ---------------------------------------------------------------------------------------------------
 
     async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> list[StateAt]:
-        """What ``members`` have, as far as they answer within ``limit_s``."""
+        """What ``members`` have, as far as they answer within ``limit_s``, and within `LOCATE_S` of the first find."""
         found, message = list[StateAt](), ask.message()
         asked = [member for member in members if member.advert.offer.follows_turns or not ask.transcript.answers]
 
@@ -152,12 +154,13 @@ class StateLookup:
             with contextlib.suppress(MeshdError):
                 stream = await (await self._links.get(node)).open(message)
                 try:
-                    if answer := await stream.receive():
-                        found.extend(StateAt(node, *place) for place in Located.read_untrusted(answer).places)
+                    if (answer := await stream.receive()) and (places := Located.read_untrusted(answer).places):
+                        found.extend(StateAt(node, *place) for place in places)
+                        waiting.deadline = min(waiting.deadline, trio.current_time() + LOCATE_S)
                 finally:
                     stream.cancel()
 
-        with trio.move_on_after(min(LOCATE_S, limit_s)):
+        with trio.move_on_after(limit_s) as waiting:
             async with trio.open_nursery() as nursery:
                 for member in asked[:MAX_ASKED]:
                     nursery.start_soon(one, member.node_id)
@@ -176,8 +179,9 @@ class StateLookup:
             if compatible(directory, member) and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
         ]
-        grace_s = GRACE * info.prompt_row_s(layers) * (wanted.end - have)
-        return await self.locate(peers, Locate(info.spec.digest, wanted), grace_s)
+        computing_s = info.prompt_row_s(layers) * (wanted.end - have)
+        limit_s = max(min(LOCATE_S, GRACE * computing_s), min(_STALL_S, PATIENCE * computing_s))
+        return await self.locate(peers, Locate(info.spec.digest, wanted), limit_s)
 
     async def _fetch(
         self,

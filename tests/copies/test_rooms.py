@@ -306,6 +306,23 @@ async def test_a_second_turn_fetches_the_prompt_where_that_is_allowed_and_quicke
         assert (out.tokens, out.finished.cached_tokens) == (reference(SECOND_TURN, 5, LAYERS), cached)
 
 
+@pytest.mark.parametrize(("late_s", "cached"), [(1.0, 640), (4.0, 0)])
+@virtual
+async def test_a_node_that_reads_slowly_waits_a_little_for_a_late_peers_state(late_s, cached):
+    async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
+        await room.ask(ENTRY, over(1, max_tokens=30))
+        await room.add(2, WHOLE, step_ms=4000.0)  # the prompt takes it 46 s
+
+        async def thaw():
+            await trio.sleep(late_s)
+            room.net.thaw(node_id(1))
+
+        room.net.freeze(node_id(1))
+        nursery.start_soon(thaw)
+        out = await room.ask(ENTRY, over(2, prompt=SECOND_TURN, max_tokens=1))
+        assert (out.tokens, out.finished.cached_tokens) == (reference(SECOND_TURN, 1, LAYERS), cached)
+
+
 @virtual
 async def test_a_chat_sends_each_turn_once_and_its_copies_expire():
     async with room_of(WHOLE, WHOLE) as room:

@@ -26,12 +26,14 @@ REQUEST = GenerationRequest(PROMPT, 12, Sampling(temperature=1.0, seed=1, logpro
 
 @asynccontextmanager
 async def started(folder, nodes):
-    """Only the first node has a disk. The engines claim to be slow, so that loading and fetching pay."""
+    """Only the first node has a disk. The engines claim to be slow, so that loading and fetching pay,
+    and so that they wait for each other on a busy machine.
+    """
     spec = read_manifest(folder).spec
     disks = [DiskCache(folder.parent / f"{n}", 0 if n else 64 * MB, tenants=tuple, mesh=str) for n in range(nodes)]
     async with worker_room(folder, spec, [spec.whole] * nodes, disks=disks) as room:
         for engine in room.engines:
-            engine._info = replace(engine.info, layer_ms_64=1000.0)
+            engine._info = replace(engine.info, layer_ms_64=10_000.0)
         with trio.fail_after(PATIENCE_S):
             yield room, disks[0]
 
