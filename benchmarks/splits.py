@@ -1,16 +1,19 @@
 """Two replicas of the whole model that share one answer, against one of them alone. Each node has one thread.
 
 Real daemons under a mesh key (TLS), with the models and questions of `draft_model`. The reference is the same question on a route
-of one node, without guesses, and the tokens must be the same. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows.
+of one node, without guesses, and the tokens must be the same. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows,
+and ``SPLIT_ROUNDS`` how often the prompt is read.
 ``unequal`` has two rehearsal replicas, of which one is three times slower.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import statistics
 import tempfile
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks import Recorder
@@ -23,6 +26,7 @@ from tests.rooms import until
 PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")
 ALONE = {"route": ["n2"], "drafts": False}
 PROMPT_TOKENS = 2000
+ROUNDS = int(os.environ.get("SPLIT_ROUNDS", "3"))
 
 
 def run() -> None:
@@ -62,16 +66,24 @@ def _tokens(recorder: Recorder, room: LocalRoom) -> None:
 
 
 def _prompt(recorder: Recorder, room: LocalRoom) -> None:
-    with room.client("n1", timeout_s=600) as client:
-        shared, alone = (
-            client.post("/chain", {"tokens": list(range(first, first + PROMPT_TOKENS)), "max_tokens": 1, **how})
-            for first, how in ((1000, {}), (5000, ALONE))
-        )
-    shared_s, alone_s = (answer["timings"]["ttft_ms"] / 1e3 for answer in (shared, alone))
-    if shared["recoveries"] or alone["recoveries"]:
-        raise RuntimeError("a prompt was hedged")
-    layers = [hop["layers"] for hop in shared["route"]]
-    recorder.row(what="first token, s", ratio=shared_s / alone_s, shared=shared_s, alone=alone_s, layers=layers)
+    """``floor`` is the best ratio that this machine allows: each node reads a prompt of its own, both at once."""
+    firsts = itertools.count(1000, PROMPT_TOKENS)
+
+    def read(how: dict[str, object]) -> tuple[float, list[str]]:
+        first = next(firsts)
+        with room.client("n1", timeout_s=600) as client:
+            tokens = list(range(first, first + PROMPT_TOKENS))
+            answer = client.post("/chain", {"tokens": tokens, "max_tokens": 1, **how})
+        if answer["recoveries"]:
+            raise RuntimeError("a prompt was hedged")
+        return answer["timings"]["ttft_ms"] / 1e3, [hop["layers"] for hop in answer["route"]]
+
+    for _ in range(ROUNDS):
+        (shared_s, layers), (alone_s, _) = read({}), read(ALONE)
+        with ThreadPoolExecutor(2) as pool:
+            both_s = statistics.mean(took_s for took_s, _ in pool.map(read, (ALONE, {**ALONE, "route": ["n1"]})))
+        figures = {"ratio": shared_s / alone_s, "floor": both_s / 2 / alone_s, "shared": shared_s, "alone": alone_s}
+        recorder.row(what="first token, s", **figures, layers=layers)
 
 
 def _unequal(recorder: Recorder) -> None:
