@@ -59,11 +59,14 @@ class _Move:
 
 
 class Pool:
-    """``new_context`` makes a context of so many cells. ``folder`` takes the temporary file."""
+    """``new_context`` makes a context of so many cells. ``folder`` takes the temporary file.
+
+    The memory of ``lent_cells`` of the ``most_cells`` has another use. The pool takes it only if its tokens need it.
+    """
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         self._new_context, self._shape, self._folder = new_context, shape, folder
-        self.most_cells = most_cells
+        self.most_cells, self.lent_cells = most_cells, 0
         self.cells = self._fewest
         self.context = new_context(self.cells)
         # Each cell has a serial number, which rises with its place in the pool. The library may reorder the rows of one pass, so
@@ -121,14 +124,14 @@ class Pool:
 
     def expect(self, rows: int) -> None:
         """Compact or enlarge the pool now if ``rows`` more would not fit, and if that helps for a while."""
-        most = self.most_cells
+        most = self._limit()
         if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _CROWDED * most):
-            self.make_room(rows)
+            self.make_room(min(rows, most - self.live))
 
     def make_room(self, rows: int) -> None:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
         needed = self.live + rows
-        if needed > _CROWDED * self.cells and self.cells < self.most_cells:
+        if needed > _CROWDED * self.cells and self.cells < self._limit(needed):
             self._resize(self._size_for(needed))
         else:
             self._compact()
@@ -140,9 +143,11 @@ class Pool:
     def shrink(self) -> None:
         """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
         most = self.most_cells
-        if 2 * self.cells > most and (needed := self.live) <= most:
+        if 2 * self.cells > self._limit() and (needed := self.live) <= most:
             cells = max(self._fewest, self._size_for(needed))
-            if 2 * cells <= self.cells or cells <= _NEARLY * most < self.cells or most < self.cells:
+            if 2 * cells <= self.cells or any(
+                cells <= limit < self.cells for limit in (_NEARLY * most, self._limit(needed))
+            ):
                 self._resize(cells)
 
     @property
@@ -151,7 +156,10 @@ class Pool:
 
     def _size_for(self, needed: int) -> int:
         cells = max(1, int(_GROWTH * needed))
-        return min(cells + -cells % GRAIN, self.most_cells)
+        return min(cells + -cells % GRAIN, self._limit(needed))
+
+    def _limit(self, needed: int = 1) -> int:
+        return min(self.most_cells, max(self.most_cells - self.lent_cells, needed + -needed % GRAIN))
 
     def _live(self) -> list[int]:
         """The serial numbers of the cells that some sequence has, in order."""

@@ -18,6 +18,7 @@ import hashlib
 import platform
 import re
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -44,7 +45,7 @@ from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tenso
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
 from meshd.inference.llama_engine.library import VERSION, dequantize, describe, start
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
-from meshd.inference.llama_engine.pool import GONE, PASS_ROWS
+from meshd.inference.llama_engine.pool import GONE, GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
 from meshd.inference.llama_engine.window_budget import WindowBudget
 from meshd.inference.llama_engine.window_cache import WindowCache
@@ -169,6 +170,10 @@ class LlamaState:
         if source._log is not None:
             self._log = source._log[: self.have].copy()
 
+    @property
+    def log_bytes(self) -> int:
+        return 0 if self._log is None else int(self._log.nbytes)
+
     def boundary(self, start: int, end: int) -> Array:
         """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
         if start < min(self.log_from, self.have):
@@ -230,6 +235,8 @@ class LlamaStage:
         self._state_bytes = (sessions + SPARE_SEQUENCES) * state - planned  # what they take of the sessions' budget
         self._sessions, self._kv_bytes = sessions, kv_bytes
         self._most_cells = self._cells_in(kv_bytes)
+        # The sessions with `extra_log_bytes`, and the cells whose memory their logs have.
+        self._front_parts, self._lent_cells = weakref.WeakSet[LlamaState](), 0
         self.before_growth: Callable[[], None] = lambda: None
         always = not exact or platform.machine().lower() in ("aarch64", "arm64")
         repacked = always or not _REPACKED.isdisjoint(facts.types.values())
@@ -305,18 +312,39 @@ class LlamaStage:
     def state(self, layers: LayerRange) -> LlamaState:
         if not self.layers.covers(layers) or (self._uncut and layers != self.layers):
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
-        return LlamaState(self, layers)
+        state = LlamaState(self, layers)
+        if self.extra_log_bytes(layers):
+            self._front_parts.add(state)
+        return state
 
     def resize_kv(self, kv_bytes: int) -> None:
         self._kv_bytes, self._most_cells = kv_bytes, self._cells_in(kv_bytes)
         self._segments.limit(self._most_cells)
+        self._divide_budget()
+
+    @property
+    def _logs_bytes(self) -> int:
+        """The boundary logs that no cell pays for."""
+        return sum(state.log_bytes for state in self._front_parts)
+
+    def _make_room_for_logs(self) -> None:
+        """Charging a log to its session frees no memory, because a pool keeps that of ended sessions."""
+        cells = GRAIN * -(-self._logs_bytes // (GRAIN * self._cost.lasting_bytes))
+        if cells != self._lent_cells:
+            self._lent_cells = cells
+            self._divide_budget()
+
+    def _divide_budget(self) -> None:
         if self._budget:
-            self._budget.resize(kv_bytes)
+            self._budget.resize(self._kv_bytes - self._logs_bytes)
+        else:
+            for segment in self._segments:
+                segment.pool.lent_cells = self._lent_cells
         self._keep_limit()
 
     def _keep_limit(self) -> None:
         """Shrink pools that date from a larger budget, as soon as their sessions fit."""
-        if any(segment.pool.cells > self._most_cells for segment in self._segments):
+        if any(segment.pool.cells + segment.pool.lent_cells > self._most_cells for segment in self._segments):
             with suppress(Busy):  # tried again at the next rest
                 self.shrink()
 
@@ -347,6 +375,7 @@ class LlamaStage:
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
         self._sequences.tidy()
+        self._make_room_for_logs()
         for item in items:
             item.state.truncate(item.start)
             if item.state.overshot and item.state.have == item.start:
@@ -581,7 +610,8 @@ class LlamaStage:
     @property
     def pool_bytes(self) -> int:
         cells = max(segment.pool.cells for segment in self._segments)
-        return self._state_bytes + self._cost.lasting_bytes * cells + (self._budget.cache_bytes if self._budget else 0)
+        window_bytes = self._budget.cache_bytes if self._budget else 0
+        return self._state_bytes + self._cost.lasting_bytes * cells + window_bytes + self._logs_bytes
 
     def shrink(self) -> None:
         self._sequences.tidy()

@@ -11,6 +11,7 @@ pytest.importorskip("llama_cpp")
 from meshd.errors import Busy
 from meshd.inference.llama_engine import pool, segment
 from meshd.inference.worker.sessions import most_tokens
+from meshd.inference.worker.stage import Item
 from meshd.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
 from meshd.vocabulary import MB, LayerRange
@@ -81,6 +82,27 @@ def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path,
     stage.shrink()
     assert stage.pool_bytes < budget / 2
     chain.close()
+
+
+def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(tmp_path):
+    folder, front, ids = model(tmp_path), LayerRange(0, 1), np.array(IDS * 3)
+    budget = kv_bytes_for(read_manifest(folder).spec, LayerRange(0, 6), 2000)
+    (stage,) = Chain(folder, 6, kv_bytes=budget).stages
+    stage.expect(stage.layers, 2000)
+    assert stage.pool_bytes > 0.99 * budget
+    state = stage.state(front)
+    longest = most_tokens(state, budget)
+    state.reserve(longest)
+    for start in range(0, longest, 64):
+        rows = ids[start : min(start + 64, longest)]
+        stage.step(front, [Item(state, start, len(rows), len(rows), longest, rows)], logits=False)
+        if 0 < start < 1500:
+            assert stage._segments.first.pool.cells * stage._cost.lasting_bytes + state.log_bytes <= budget
+    del state
+    stage.forward(stage.layers, ids[:1])
+    stage.expect(stage.layers, 2000)
+    assert stage.pool_bytes > 0.99 * budget
+    stage.close()
 
 
 def test_a_full_disk_refuses_the_growth_and_loses_no_session(tmp_path, monkeypatch):
