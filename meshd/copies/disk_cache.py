@@ -209,27 +209,35 @@ class DiskCache:
         while not unsaved.idle():
             await trio.sleep(_TIDY_S / 4)
             await self._tidy()
+        now = time.time()
+        await self._touch(self._files_of(engine, unsaved.layers), unsaved.transcript, now)
         saved = _reach(self._chain(engine, unsaved.layers, unsaved.transcript))
         if unsaved.transcript.end - saved < NEW_TOKENS or not _may_keep(unsaved.transcript, self._keys()):
             return
         try:
             with contextlib.suppress(MeshdError):  # the engine has given the state up, or is gone
-                await self._save(unsaved, saved, await unsaved.reopen(session))
+                await self._save(unsaved, saved, await unsaved.reopen(session), now)
         except OSError as error:
             self._warnings["write"] = f"nothing is added to the cache in {self._folder}: {error.strerror or error}"
         finally:
             engine.drop(session)
 
-    async def _save(self, unsaved: Unsaved, saved: int, end: int) -> None:
+    async def _touch(self, files: list[SpanFile], transcript: Transcript, now: float) -> None:
+        """A conversation that was served from memory has used its files too. Those that were erased are forgotten."""
+        for file in files:
+            if file.span.transcript.shared(transcript) >= min(file.span.start + 1, file.span.end):
+                try:
+                    await trio.to_thread.run_sync(file.touch, now, limiter=self._disk)
+                except OSError:
+                    await self._remove([file])
+
+    async def _save(self, unsaved: Unsaved, saved: int, end: int, now: float) -> None:
         """Write spans until an answer needs the node. The disk serves ``saved`` positions already."""
-        engine, layers, now = unsaved.engine, unsaved.layers, time.time()
+        engine, layers = unsaved.engine, unsaved.layers
         kind = f"{self._arithmetic(engine)} {engine.info.spec.digest}"
         earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
-        for file, _ in earlier:
-            with contextlib.suppress(FileNotFoundError):  # it was erased, which the next load finds
-                await trio.to_thread.run_sync(file.touch, now, limiter=self._disk)
         # Its end must not displace its beginning.
         room_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
         if room_bytes <= 0 and not earlier:

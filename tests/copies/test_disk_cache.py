@@ -129,6 +129,29 @@ async def test_files_that_are_erased_under_a_running_node_cost_only_time(tmp_pat
     assert await cached(tmp_path) >= KEPT
 
 
+@pytest.mark.parametrize("recurrent", [False, True])
+@virtual
+async def test_a_conversation_that_goes_on_from_memory_is_saved_again_after_it_was_erased(tmp_path, recurrent):
+    async with started(tmp_path, recurrent=recurrent) as room:
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(10)
+        for path in files(tmp_path):
+            path.unlink()
+        await room.ask(ENTRY, REQUEST)
+    assert await cached(tmp_path, recurrent=recurrent) >= KEPT
+
+
+@virtual
+async def test_a_conversation_that_is_served_from_memory_is_not_taken_for_unused(tmp_path):
+    async with started(tmp_path) as room:
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(10)
+        for path in files(tmp_path):
+            os.utime(path, (0, 0))
+        await room.ask(ENTRY, REQUEST)
+    assert await cached(tmp_path) >= KEPT
+
+
 @virtual
 async def test_the_state_of_another_mesh_key_or_arithmetic_is_dropped(tmp_path):
     await cached(tmp_path)
