@@ -84,6 +84,9 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 _SESSIONS: Final = 59  # one more costs a row of logits
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
+_TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
+_TIMING_MS: Final = 300.0
+_TIMED_ROWS: Final = 5
 _ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
 """Candidate decode batch sizes; the first batch-invariant one is used. Products with experts cannot be given the single-row
 kernels, and in K- and I-quants they change theirs at 8 rows."""
@@ -686,7 +689,9 @@ class LlamaStage:
     def measure(self, passed: PassedChecks | None = None, digest: str = "") -> list[str]:
         """Start-up self-check: measures the speed and sets the decode batch size. Returns warnings. ``passed`` remembers the size
         for the model with ``digest``."""
-        rows: Array = np.random.default_rng(1).standard_normal((PASS_ROWS + 3, self.hidden_size), dtype=np.float32)
+        rows: Array = np.random.default_rng(1).standard_normal(
+            (PASS_ROWS + _TIMED_ROWS, self.hidden_size), dtype=np.float32
+        )
         if self._uncut:
             rows = np.random.default_rng(1).integers(self.vocab_size, size=len(rows))
         self._measure_speed(rows)
@@ -732,15 +737,19 @@ class LlamaStage:
         layers = self._segments.first.layers
         if self.packs and not self._uncut:  # else a part of a segment takes as long as all of it
             layers = LayerRange(layers.start, min(layers.start + _TIMED_LAYERS, layers.end))
-        state = self.state(layers)
 
-        def layer_ms(n: int) -> float:
+        def layer_ms(state: LlamaState, n: int) -> float:
             began, at = time.perf_counter(), state.have
             self.step(layers, [Item(state, at, n, n, PASS_ROWS, rows[at : at + n])], logits=False)
             return (time.perf_counter() - began) * 1e3 / len(layers)
 
-        self.layer_ms_64 = layer_ms(PASS_ROWS)
-        self.layer_ms_1 = sorted(layer_ms(1) for _ in range(3))[1]
+        # The least time counts: a starting node is busy with much else.
+        blocks_ms: list[float] = []
+        while len(blocks_ms) < _TIMED_BLOCKS and sum(blocks_ms) * len(layers) < _TIMING_MS:
+            state = self.state(layers)
+            blocks_ms.append(layer_ms(state, PASS_ROWS))
+        self.layer_ms_64 = min(blocks_ms)
+        self.layer_ms_1 = min(layer_ms(state, 1) for _ in range(_TIMED_ROWS))
 
     def _limit_batch(self, rows: Array, *, logits: bool) -> None:
         """Shrink the batch until rows equal those computed alone. Tests all layers, because their types differ."""
