@@ -21,23 +21,12 @@ from typing import Any, Final, NoReturn
 
 import platformdirs
 
+from meshd import config_parsers as parsers
 from meshd import device, user_text
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, UsageError
-from meshd.models.hash_draft import parse_hash_draft
-from meshd.models.hash_model import parse_hash_model
-from meshd.models.names import ascii_name, without_host
-from meshd.vocabulary import MAX_MODELS, Endpoint, LayerRange, is_model_name, is_node_name
+from meshd.vocabulary import HTTP_PORT, MESH_PORT, Endpoint, LayerRange
 
-_ALIASES: Final = {  # other programs' names for our values
-    "bfloat16": "bf16",
-    "float16": "fp16",
-    "half": "fp16",
-    "f16": "fp16",
-    "float32": "fp32",
-    "f32": "fp32",
-    "warn": "warning",
-}
 _OTHER_NAMES: Final = {  # other servers' names for our settings
     "port": "http",
     "host": "http",
@@ -47,238 +36,6 @@ _OTHER_NAMES: Final = {  # other servers' names for our settings
     "ctx_size": "context",
 }
 _log = logging.getLogger(__name__)
-
-HTTP_PORT: Final = 8090
-MESH_PORT: Final = 8091
-_TRUTH: Final = {
-    "1": True,
-    "true": True,
-    "yes": True,
-    "on": True,
-    "0": False,
-    "false": False,
-    "no": False,
-    "off": False,
-}
-
-
-def _endpoint(default_port: int) -> Callable[[str], Endpoint]:
-    def parse(text: str) -> Endpoint:
-        if "://" in text:
-            raise ValueError(f"{text!r} is a URL; give HOST:PORT")
-        return _named(Endpoint.parse(text, default_port))
-
-    return parse
-
-
-def _listened(default_port: int) -> Callable[[str], Endpoint]:
-    """Return a parser for a listen address. For a bare port, `settled` fills in the default host."""
-
-    def parse(text: str) -> Endpoint:
-        port = text.strip().removeprefix(":")
-        if port.isascii() and port.isdecimal():
-            return replace(Endpoint.parse(f"localhost:{port}"), host="")
-        return _endpoint(default_port)(text)
-
-    return parse
-
-
-def _named(endpoint: Endpoint) -> Endpoint:
-    """Reject names that IDNA cannot encode; the resolver would raise UnicodeError, not OSError."""
-    try:
-        endpoint.host.encode("idna")
-    except UnicodeError:
-        raise ValueError(f"{endpoint.host[:200]!r} cannot be the name of a host") from None
-    return endpoint
-
-
-def _advertised(text: str) -> Endpoint:
-    """Parse an advertised address. Reject wildcards: peers receive it verbatim and would dial themselves."""
-    endpoint = _endpoint(0)(text)
-    if endpoint.is_any:
-        raise ValueError(
-            f"{text!r} is not an address that a peer can reach; give that of an interface, or leave it out"
-        )
-    return endpoint
-
-
-def _join_list(text: str) -> tuple[Endpoint, ...]:
-    """Parse mesh addresses. Users often paste a URL or the HTTP port, so the error names the right port."""
-    found = []
-    for part in filter(None, (p.strip() for p in text.split(","))):
-        if "://" in part:
-            raise ValueError(f"{part!r} is a URL; give the mesh address, HOST:{MESH_PORT} by default")
-        endpoint = _named(Endpoint.parse(part, MESH_PORT))
-        if endpoint.port == HTTP_PORT:
-            raise ValueError(f"{part!r} is the HTTP port; give the mesh port, {endpoint.host}:{MESH_PORT} by default")
-        found.append(endpoint)
-    if not found:
-        raise ValueError("no address given")
-    return tuple(found)
-
-
-def _host_names(text: str) -> tuple[str, ...]:
-    """Parse host names. A port is dropped, since the Host check ignores it."""
-    names = text.replace(",", " ").split()
-    for name in names:
-        if not re.fullmatch(r"[\w.-]{1,253}(:\d+)?", name, re.ASCII):
-            raise ValueError(f"{name!r} is not a host name such as llm.example.org")
-    return tuple(name.partition(":")[0] for name in names)
-
-
-def _origins(text: str) -> tuple[str, ...]:
-    """Parse origins into the form that browsers send. ``*`` stands for any port, any host of an app's scheme, or any origin."""
-    origins = []
-    for origin in text.lower().replace(",", " ").split():
-        exact = r"[a-z][a-z\d+.-]*://([\w.-]+|\[[\da-f:]+\])(:\d+|:\*)?/?"
-        if not re.fullmatch(rf"\*|{exact}|(?!https?:)[a-z][a-z\d+.-]*://\*", origin, re.ASCII):
-            raise ValueError(f"{origin!r} is not an origin such as https://example.org, http://localhost:* or app://*")
-        default_port = {"http": ":80", "https": ":443"}.get(origin.partition(":")[0], "")
-        origins.append(origin.removesuffix("/").removesuffix(default_port))
-    return tuple(origins)
-
-
-def layer_range(text: str) -> LayerRange | None:
-    """Parse a layer range; None for ``auto``. Raises ValueError."""
-    if text.strip().lower() == "auto":
-        return None
-    return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))  # as routes and JSON documents spell it
-
-
-def _model_list(text: str) -> list[str]:
-    """Split at the commas between models; an option of a rehearsal model stays with it."""
-    return [name.strip() for name in re.split(r",(?!\s*\w+=)", text)]
-
-
-def _models(text: str) -> str:
-    """Parse a list of models. Of a model that is given twice, the later options count."""
-    names = {name.partition(",")[0]: name for name in map(model_name, _model_list(text))}.values()
-    if len(names) > MAX_MODELS:
-        raise ValueError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
-    return ",".join(names)
-
-
-def model_name(text: str) -> str:
-    """Parse one model of ``--model``. Raises ValueError; for the rehearsal model UsageError."""
-    if text.startswith("hash:"):
-        parse_hash_model(text)
-        return text
-    text = ascii_name(without_host(text))
-    if not is_model_name(text):
-        raise ValueError(
-            f"{text!r} is not a model name; a folder or a .gguf is pulled first (meshd pull), which prints its name"
-        )
-    base, variant, dtype = text.partition("@")
-    if variant and dtype.lower() not in SAFETENSORS:
-        raise ValueError(
-            f"{text!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}; a revision is pulled first (meshd pull {text}), "
-            f"and started as {base}"
-        )
-    return f"{base}{variant}{dtype.lower()}"
-
-
-def _draft(text: str) -> str:
-    if text.lower() in ("auto", "off"):
-        return text.lower()
-    if not text.startswith("hash:"):
-        return model_name(text)
-    parse_hash_draft(text)
-    return text
-
-
-def _name(text: str) -> str:
-    if not is_node_name(text):
-        raise ValueError(f"{text!r} is not a name (letters, digits, dot, dash, underscore; at most 64)")
-    return text
-
-
-def _bool(text: str) -> bool:
-    if text.strip().lower() not in _TRUTH:
-        raise ValueError(f"{text!r} is not true or false")
-    return _TRUTH[text.strip().lower()]
-
-
-def _whole(low: int, high: int = 1 << 40) -> Callable[[str], int]:
-    def parse(text: str) -> int:
-        try:
-            number = int(text)
-        except ValueError:
-            raise ValueError(f"{text!r} is not a whole number") from None
-        if not low <= number <= high:
-            raise ValueError(f"{text} is not between {low} and {high}")
-        return number
-
-    return parse
-
-
-def _hashed(text: str) -> str:
-    if not re.fullmatch(r".+#sha256=[0-9a-fA-F]{64}", text.strip()):
-        raise ValueError(f"{text!r} must end in #sha256= and the 64 digits that `sha256sum` prints for the file")
-    return text.strip()
-
-
-def _node_ids(text: str) -> tuple[str, ...]:
-    ids = text.lower().replace(",", " ").split()
-    if not ids or not all(re.fullmatch("[0-9a-f]{32}", each) for each in ids):
-        raise ValueError(f"{text!r} is not a list of node ids; `meshd identity show` prints a device's id")
-    return tuple(ids)
-
-
-def _megabytes(text: str) -> int:
-    return _whole(0)(str(user_text.parse_mb(text)))
-
-
-def _number(low: float, high: float) -> Callable[[str], float]:
-    def parse(text: str) -> float:
-        try:
-            number = float(text[:-1]) / 100 if text.endswith("%") else float(text)
-        except ValueError:
-            raise ValueError(f"{text!r} is not a number") from None
-        if not low <= number <= high:  # also false for nan
-            raise ValueError(f"{text} is not between {low:g} and {high:g}")
-        return number
-
-    return parse
-
-
-def _seconds(low: float, high: float) -> Callable[[str], float]:
-    return lambda text: _number(low, high)(str(user_text.parse_seconds(text)))
-
-
-def _choice(*allowed: str) -> Callable[[str], str]:
-    def parse(text: str) -> str:
-        word = text.strip().lower()
-        word = _ALIASES.get(word, word)
-        if word not in allowed:
-            raise ValueError(f"{text!r} is not one of {', '.join(allowed)}")
-        return word
-
-    return parse
-
-
-def _path(text: str) -> Path:
-    if not text or "\0" in text:  # "" would be the folder that the daemon happens to start in
-        raise ValueError(f"{text!r} is not a path")
-    try:
-        return Path(text).expanduser()
-    except RuntimeError as error:  # ~nobody/x
-        raise ValueError(f"{text!r}: {error}") from None
-
-
-def _beacon(text: str) -> str | None:
-    """Parse a beacon channel: ``ble``, ``-`` or a path, which is made absolute. None for ``off``."""
-    word = text.strip().lower()
-    if _TRUTH.get(word):
-        raise ValueError(f"{text!r} names no channel; give ble, the path of a file or serial port, or -")
-    if word in _TRUTH or word == "none":
-        return None
-    return {"ble": "ble", "bluetooth": "ble", "-": "-"}.get(word) or str(_path(text).absolute())
-
-
-def _key_file(text: str) -> Path:
-    if re.search(r"\bmesh-(key-v1:|[0-9a-f]{40})", text, re.IGNORECASE):  # not shown: it is a secret
-        raise ValueError("this is a key; give the file that holds it, or add a mesh key with `meshd key add LINE`")
-    return _path(text)
 
 
 def is_there(path: Path, flag: str) -> bool:
@@ -312,13 +69,16 @@ class Config:
     """Settings of one daemon. None means: decided at start from the machine or the room."""
 
     model: str | None = _option(
-        _models,
+        parsers.models,
         None,
         "M",
         "model to serve, fetched if this device lacks it; repeat it for several (default: the room's)",
     )
     room_models: bool | None = _option(
-        _bool, None, "", "also serve the room's list of models (default: on, unless --model or --layers is given)"
+        parsers.boolean,
+        None,
+        "",
+        "also serve the room's list of models (default: on, unless --model or --layers is given)",
     )
     keep_alive: float | None = _option(
         user_text.parse_keep_alive,
@@ -327,153 +87,201 @@ class Config:
         "unload a model after this time without a request, such as 5m (default: only to make room)",
     )
     layers: LayerRange | None = _option(
-        layer_range, None, "A..B|auto", "layers to hold, such as 0..15 (default: auto, what the room lacks)"
+        parsers.layer_range, None, "A..B|auto", "layers to hold, such as 0..15 (default: auto, what the room lacks)"
     )
-    offline: bool = _option(_bool, False, "", "fetch weights from neighbours only, never from the model's source")
+    offline: bool = _option(
+        parsers.boolean, False, "", "fetch weights from neighbours only, never from the model's source"
+    )
     install_engine: bool | None = _option(
-        _bool, None, "", "install the engine that a model needs, if it is missing (default: on, unless --offline)"
+        parsers.boolean,
+        None,
+        "",
+        "install the engine that a model needs, if it is missing (default: on, unless --offline)",
     )
     allow_upgrades: bool | None = _option(
-        _bool, None, "", "let members of the room upgrade meshd here (default: as was answered when joining, else off)"
+        parsers.boolean,
+        None,
+        "",
+        "let members of the room upgrade meshd here (default: as was answered when joining, else off)",
     )
     upgrades_from: tuple[str, ...] = _option(
-        _node_ids, (), "NODE-ID[,...]", "allow upgrades, but only by these nodes (default: by any member, if allowed)"
+        parsers.node_ids,
+        (),
+        "NODE-ID[,...]",
+        "allow upgrades, but only by these nodes (default: by any member, if allowed)",
     )
     llama_mirror: str | None = _option(
         str.strip, None, "URL", "a server or folder with llama.cpp's official archives, in place of GitHub"
     )
     llama_archive: str | None = _option(
-        _hashed, None, "URL#sha256=HASH", "an archive of llama.cpp of your own, as a URL or a path, with its hash"
+        parsers.hashed_url,
+        None,
+        "URL#sha256=HASH",
+        "an archive of llama.cpp of your own, as a URL or a path, with its hash",
     )
     capacity_mb: int | None = _option(
-        _megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
+        parsers.megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
     )
-    target_replicas: int = _option(_whole(1, 64), 2, "N", "how many replicas each layer should have")
-    kv_reserve: float = _option(_number(0, 0.9), 0.2, "F", "the least share of the capacity that weights leave for KV")
+    target_replicas: int = _option(parsers.integer(1, 64), 2, "N", "how many replicas each layer should have")
+    kv_reserve: float = _option(
+        parsers.number(0, 0.9), 0.2, "F", "the least share of the capacity that weights leave for KV"
+    )
     lane_fraction: float = _option(
-        _number(0, 1), 0.6, "F", "hold the whole model when it is below this share of capacity"
+        parsers.number(0, 1), 0.6, "F", "hold the whole model when it is below this share of capacity"
     )
     http: Endpoint | None = _option(
-        _listened(HTTP_PORT), None, "HOST:PORT", "HTTP address (default: 127.0.0.1:8090; with a mesh key 0.0.0.0:8090)"
+        parsers.listen_address(HTTP_PORT),
+        None,
+        "HOST:PORT",
+        "HTTP address (default: 127.0.0.1:8090; with a mesh key 0.0.0.0:8090)",
     )
     mesh: Endpoint | None = _option(
-        _listened(MESH_PORT),
+        parsers.listen_address(MESH_PORT),
         None,
         "HOST:PORT",
         "address for other nodes, UDP and TCP (default: 127.0.0.1:8091; with a mesh key 0.0.0.0:8091)",
     )
     advertise: Endpoint | None = _option(
-        _advertised, None, "HOST[:PORT]", "address that peers reach this node at (default: per interface)"
+        parsers.advertised_address,
+        None,
+        "HOST[:PORT]",
+        "address that peers reach this node at (default: per interface)",
     )
     advertise_http: Endpoint | None = _option(
-        _advertised,
+        parsers.advertised_address,
         None,
         "HOST[:PORT]",
         "HTTP address to advertise, behind a port mapping (default: as --http)",
     )
-    join: tuple[Endpoint, ...] = _option(_join_list, (), "HOST:PORT[,...]", "mesh addresses of nodes to join")
+    join: tuple[Endpoint, ...] = _option(
+        parsers.mesh_addresses, (), "HOST:PORT[,...]", "mesh addresses of nodes to join"
+    )
     next: tuple[Endpoint, ...] = _option(
-        _join_list, (), "HOST:PORT[,...]", "mesh addresses of nodes to stay connected to"
+        parsers.mesh_addresses, (), "HOST:PORT[,...]", "mesh addresses of nodes to stay connected to"
     )
-    mdns: bool = _option(_bool, True, "", "find peers on the local network by mDNS")
+    mdns: bool = _option(parsers.boolean, True, "", "find peers on the local network by mDNS")
     beacon: str | None = _option(
-        _beacon, None, "ble|FILE|-", "send and hear beacons by Bluetooth LE, a file or port, or stdio (default: off)"
+        parsers.beacon,
+        None,
+        "ble|FILE|-",
+        "send and hear beacons by Bluetooth LE, a file or port, or stdio (default: off)",
     )
-    mesh_key: Path | None = _option(_key_file, None, "FILE", "mesh key file (default: STATE-DIR/mesh.key)")
-    insecure_lan: bool = _option(_bool, False, "", "listen to other devices without a mesh key")
-    api_key_file: Path | None = _option(_key_file, None, "FILE", "more API keys, a line each: infer|read|admin KEY")
-    open_read: bool = _option(_bool, False, "", "see the room without a key")
+    mesh_key: Path | None = _option(parsers.key_file, None, "FILE", "mesh key file (default: STATE-DIR/mesh.key)")
+    insecure_lan: bool = _option(parsers.boolean, False, "", "listen to other devices without a mesh key")
+    api_key_file: Path | None = _option(
+        parsers.key_file, None, "FILE", "more API keys, a line each: infer|read|admin KEY"
+    )
+    open_read: bool = _option(parsers.boolean, False, "", "see the room without a key")
     host_names: tuple[str, ...] = _option(
-        _host_names, (), "NAME[,...]", "more host names of this node, for proxies and containers"
+        parsers.host_names, (), "NAME[,...]", "more host names of this node, for proxies and containers"
     )
     allow_origin: tuple[str, ...] = _option(
-        _origins, (), "ORIGIN[,...]", "web pages and desktop apps that may call this node (CORS)"
+        parsers.origins, (), "ORIGIN[,...]", "web pages and desktop apps that may call this node (CORS)"
     )
-    admit: bool = _option(_bool, True, "", "check that another node computes correctly before using it")
+    admit: bool = _option(parsers.boolean, True, "", "check that another node computes correctly before using it")
     kv: str = _option(
-        _choice("sticky", "stateless"),
+        parsers.choice("sticky", "stateless"),
         "sticky",
         "sticky|stateless",
         "keep an answer on its route, or choose a route for each token",
     )
     device: str = _option(
-        _choice("auto", "cpu", "gpu", "cuda", "mps", "rocm", "vulkan", "xpu"),
+        parsers.choice("auto", "cpu", "gpu", "cuda", "mps", "rocm", "vulkan", "xpu"),
         "auto",
         "auto|cpu|gpu|cuda|mps|rocm|vulkan|xpu",
         "where the layers run (auto: on a GPU if there is one)",
     )
     dtype: str = _option(
-        _choice("auto", *SAFETENSORS),
+        parsers.choice("auto", *SAFETENSORS),
         "auto",
         "auto|bf16|fp16|fp32|int8",
         "arithmetic (auto: the checkpoint's)",
     )
-    threads: int | None = _option(_whole(1, 1024), None, "N", "compute threads (default: all fast cores that are free)")
+    threads: int | None = _option(
+        parsers.integer(1, 1024), None, "N", "compute threads (default: all fast cores that are free)"
+    )
     deterministic: bool = _option(
-        _bool, True, "", "the same answer bit for bit: alone, beside others, after a recovery"
+        parsers.boolean, True, "", "the same answer bit for bit: alone, beside others, after a recovery"
     )
-    exact: bool = _option(_bool, True, "", "the same as --deterministic")
-    fast: bool = _option(_bool, False, "", "the quickest arithmetic instead; last bits may depend on the batch")
-    context: int | None = _option(_whole(16), None, "N", "longest prompt + answer in tokens (default: the model's)")
-    max_sessions: int = _option(_whole(1, 65536), 64, "N", "requests that may run or wait for memory")
+    exact: bool = _option(parsers.boolean, True, "", "the same as --deterministic")
+    fast: bool = _option(
+        parsers.boolean, False, "", "the quickest arithmetic instead; last bits may depend on the batch"
+    )
+    context: int | None = _option(
+        parsers.integer(16), None, "N", "longest prompt + answer in tokens (default: the model's)"
+    )
+    max_sessions: int = _option(parsers.integer(1, 65536), 64, "N", "requests that may run or wait for memory")
     max_queue: int = _option(
-        _whole(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
+        parsers.integer(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
     )
-    max_batch: int | None = _option(_whole(1, 4096), None, "N", "answers computed in one step (default: max-sessions)")
+    max_batch: int | None = _option(
+        parsers.integer(1, 4096), None, "N", "answers computed in one step (default: max-sessions)"
+    )
     prefix_cache_mb: int | None = _option(
-        _megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
+        parsers.megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
     )
-    prefix_cache_ttl: float = _option(_seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
-    cache_disk_mb: int = _option(_megabytes, 0, "N", "keep the state of long conversations on the disk, 0 = off")
-    copies: bool = _option(_bool, True, "", "copy the state of running answers to a replica, so a failover is quick")
+    prefix_cache_ttl: float = _option(parsers.seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
+    cache_disk_mb: int = _option(parsers.megabytes, 0, "N", "keep the state of long conversations on the disk, 0 = off")
+    copies: bool = _option(
+        parsers.boolean, True, "", "copy the state of running answers to a replica, so a failover is quick"
+    )
     copy_mbit: float | None = _option(
-        _number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
+        parsers.number(0.1, 1e6), None, "N", "send copies at no more than N Mbit/s (default: measured)"
     )
     draft: str = _option(
-        _draft,
+        parsers.draft,
         "auto",
         "M",
         "what guesses tokens to speed answers up: auto, off, or a small model with the same vocabulary",
     )
     tensor_parallel: bool = _option(
-        _bool, False, "", "share the matrix products of answers with a replica on a wired link that also sets this"
+        parsers.boolean,
+        False,
+        "",
+        "share the matrix products of answers with a replica on a wired link that also sets this",
     )
     generation_config: bool = _option(
-        _bool, True, "", "take the sampling that a request leaves open from the model's generation config"
+        parsers.boolean, True, "", "take the sampling that a request leaves open from the model's generation config"
     )
     drain_battery: int = _option(
-        _whole(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
+        parsers.integer(0, 100), 15, "N", "hand work over when the battery is below N percent without mains; 0 = never"
     )
     yield_: bool | None = _option(
-        _bool,
+        parsers.boolean,
         None,
         "",
         "step back while other programs need this device, and hand over before it sleeps"
         " (default: on with a battery or a desktop)",
     )
-    route_explore_share: float = _option(_number(0, 1), 0.3, "F", "share of requests that try a little-measured route")
+    route_explore_share: float = _option(
+        parsers.number(0, 1), 0.3, "F", "share of requests that try a little-measured route"
+    )
     route_weight_alpha: float = _option(
-        _number(0, 100), 1.0, "F", "exponent of speed when choosing among proven routes"
+        parsers.number(0, 100), 1.0, "F", "exponent of speed when choosing among proven routes"
     )
     route_stats_half_life: float = _option(
-        _seconds(1, 1e9), 600.0, "S", "half-life of a route's measurements in seconds"
+        parsers.seconds(1, 1e9), 600.0, "S", "half-life of a route's measurements in seconds"
     )
-    route_min_sample_tokens: int = _option(_whole(1, 1 << 20), 8, "N", "shorter answers do not count as a measurement")
-    route_share: bool = _option(_bool, False, "", "exchange route statistics with the nodes that also set this")
-    route_seed: int | None = _option(_whole(0), None, "N", "fixed seed for route choice (for tests)")
-    preset: str = _option(_choice("room", "lan", "test"), "room", "room|lan|test", "gossip timing")
-    detector: str = _option(_choice("swim", "window"), "swim", "swim|window", "failure detector")
-    name: str = _option(_name, "", "TEXT", "label of this node (default: host name)")
+    route_min_sample_tokens: int = _option(
+        parsers.integer(1, 1 << 20), 8, "N", "shorter answers do not count as a measurement"
+    )
+    route_share: bool = _option(
+        parsers.boolean, False, "", "exchange route statistics with the nodes that also set this"
+    )
+    route_seed: int | None = _option(parsers.integer(0), None, "N", "fixed seed for route choice (for tests)")
+    preset: str = _option(parsers.choice("room", "lan", "test"), "room", "room|lan|test", "gossip timing")
+    detector: str = _option(parsers.choice("swim", "window"), "swim", "swim|window", "failure detector")
+    name: str = _option(parsers.node_name, "", "TEXT", "label of this node (default: host name)")
     state_dir: Path | None = _option(
-        _path, None, "DIR", "folder for identity, models and statistics (default: the platform's)"
+        parsers.path, None, "DIR", "folder for identity, models and statistics (default: the platform's)"
     )
-    models_dir: Path | None = _option(_path, None, "DIR", "folder for the models (default: STATE-DIR/models)")
-    config: Path | None = _option(_path, None, "FILE", "settings file (default: STATE-DIR/meshd.toml if there)")
-    event_log: str = _option(_choice("json", "text"), "text", "json|text", "form of the event log on stdout")
+    models_dir: Path | None = _option(parsers.path, None, "DIR", "folder for the models (default: STATE-DIR/models)")
+    config: Path | None = _option(parsers.path, None, "FILE", "settings file (default: STATE-DIR/meshd.toml if there)")
+    event_log: str = _option(parsers.choice("json", "text"), "text", "json|text", "form of the event log on stdout")
     log_level: str = _option(
-        _choice("debug", "info", "warning", "error"), "info", "debug|info|warning|error", "least severity logged"
+        parsers.choice("debug", "info", "warning", "error"), "info", "debug|info|warning|error", "least severity logged"
     )
-    log_time: bool = _option(_bool, False, "", "begin each line of text with the time and the level")
+    log_time: bool = _option(parsers.boolean, False, "", "begin each line of text with the time and the level")
 
     @property
     def state(self) -> Path:
@@ -493,7 +301,7 @@ class Config:
     @property
     def models(self) -> tuple[str, ...]:
         """The models in ``model``."""
-        return tuple(_model_list(self.model)) if self.model else ()
+        return tuple(parsers.split_models(self.model)) if self.model else ()
 
     @property
     def batch(self) -> int:
@@ -506,7 +314,7 @@ class Config:
 
 
 _FIELDS: Final = {f.name.removesuffix("_"): f for f in fields(Config)}  # a field cannot be called ``yield``
-_SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["parse"] is _bool)
+_SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["parse"] is parsers.boolean)
 
 
 def flag_of(key: str) -> str:
@@ -538,7 +346,7 @@ def _flags(argv: Sequence[str]) -> list[str]:
         if key is None:
             near = _did_you_mean(name, known, show=flag_of)
             raise UsageError(f"unknown flag {name}{near or '; see meshd start --help'}")
-        if key in _SWITCHES and (given or (words and words[0].lower() in _TRUTH)):
+        if key in _SWITCHES and (given or (words and words[0].lower() in parsers.BOOLEAN_WORDS)):
             value = value if given else words.pop(0)
             key = key if _parse_value(key, value, flag_of(key)) else f"no_{key}"
             given = ""

@@ -26,6 +26,9 @@ MAX_LAYERS: Final = 1 << 20
 MAX_MODELS: Final = 6  # of one node: their offers must fit one datagram
 MAX_USED: Final = 1 << 48
 
+HTTP_PORT: Final = 8090  # the default ports: for clients, and for other nodes
+MESH_PORT: Final = 8091
+
 WIRE: Final = 1
 """The version of the protocols between nodes: in every datagram, advert and hello. Adding a field with a default or a new kind of
 message needs no new version. The sealed envelope has a version of its own (`identity.sealed`)."""

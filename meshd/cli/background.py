@@ -24,7 +24,7 @@ from meshd.identity import node_key
 from meshd.identity.state_folder import ADDRESS_FILE, LOG_BYTES, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.models.store import ModelStore
 from meshd.system.python import module_command
-from meshd.vocabulary import Endpoint
+from meshd.vocabulary import HTTP_PORT, Endpoint
 
 START_S: Final = 60.0  # a Raspberry Pi compiles the daemon's modules at its first start
 STOP_S: Final = 45.0
@@ -61,7 +61,7 @@ def store(state: Path, models_dir: Path | None = None) -> ModelStore:
 
 def url_of(http: Endpoint | None) -> str:
     """The URL at which this device reaches a listening address."""
-    http = http or Endpoint("", config.HTTP_PORT)
+    http = http or Endpoint("", HTTP_PORT)
     return f"http://{http.reached_at([Endpoint('::1' if ':' in http.host else '127.0.0.1', 0)])}"
 
 

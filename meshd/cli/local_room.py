@@ -25,9 +25,9 @@ from typing import Any, Final
 
 from meshd import system
 from meshd.client import Client
-from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.errors import LocalError, MeshdError
 from meshd.system.python import module_command
+from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 # Below the ephemeral ports: any connection may take one of those before the node binds it, or while the node is down.
 _PORTS: Final = range(12_000, 32_000)

@@ -14,7 +14,7 @@ from meshd.cli import background
 from meshd.cli.common import Json, ModelsDir, StateDir, bars, state_dir, warn
 from meshd.cli.loaded import last_known_list
 from meshd.cli.qspec import can_record, record
-from meshd.config import layer_range
+from meshd.config_parsers import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election.capacity import uncut_note
 from meshd.errors import MeshdError, ModelRefused, UsageError

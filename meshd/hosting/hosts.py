@@ -14,7 +14,8 @@ from typing import Final
 
 import trio
 
-from meshd.config import Config, model_name
+from meshd.config import Config
+from meshd.config_parsers import model_name
 from meshd.directory import Directory, Roster, Verdict
 from meshd.errors import (
     BadFrame,

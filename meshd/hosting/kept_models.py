@@ -8,7 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from meshd.config import Config, model_name
+from meshd.config import Config
+from meshd.config_parsers import model_name
 from meshd.errors import MeshdError
 from meshd.hosting import model
 from meshd.identity.state_folder import naming_the_folder, write_whole

@@ -12,7 +12,8 @@ from typing import Final
 import trio
 from msgspec import structs
 
-from meshd.config import Config, model_name
+from meshd.config import Config
+from meshd.config_parsers import model_name
 from meshd.directory import Roster
 from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound, UsageError
 from meshd.hosting import model

@@ -12,14 +12,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.errors import UsageError
-from meshd.vocabulary import Endpoint
+from meshd.vocabulary import HTTP_PORT, Endpoint
 
 SECRET_BYTES: Final = 18
 _TOKEN_CHARS: Final = 40  # base32 of the secret, 4 bytes of key id and 3 of checksum
 _LINK: Final = re.compile(r"([\w.:\[\]-]{1,300})/join/?(?:\\?#|%23)(\w*)", re.ASCII | re.IGNORECASE)
 _SHORT: Final = re.compile(r"(?:http://)?([\w.:\[\]-]{1,300})/((?:[a-z0-9]-?){1,40})", re.ASCII | re.IGNORECASE)
 _CODE_CHARS: Final = 18  # 90 bits; two more characters catch typos
-_HTTP_PORT: Final = 8090
 
 # Downloads the wheel past any proxy, checks its hash and runs the installer in it. The code has no character that sh, zsh, fish,
 # cmd or PowerShell expands between double quotes.
@@ -85,7 +84,7 @@ class ShortLink:
     def parse(cls, address: str, groups: str) -> ShortLink:
         """Raises UsageError. The digits that base32 lacks stand for the letters that they look like."""
         typed = groups.lower().translate(str.maketrans("0189", "olbg", "-"))
-        link = cls(_address(address, _HTTP_PORT), typed[:_CODE_CHARS])
+        link = cls(_address(address, HTTP_PORT), typed[:_CODE_CHARS])
         if typed != link._checked:
             raise UsageError("the code after / has a typo; it is five groups of four characters")
         return link
@@ -99,7 +98,7 @@ class ShortLink:
         return self.code + _base32(hashlib.sha256(self.code.encode()).digest())[:2]
 
     def __str__(self) -> str:
-        return f"{str(self.http).removesuffix(f':{_HTTP_PORT}')}/{'-'.join(re.findall('....', self._checked))}"
+        return f"{str(self.http).removesuffix(f':{HTTP_PORT}')}/{'-'.join(re.findall('....', self._checked))}"
 
 
 def _base32(data: bytes) -> str:

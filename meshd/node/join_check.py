@@ -14,9 +14,8 @@ from typing import Final
 
 import trio
 
-from meshd.config import MESH_PORT
 from meshd.errors import MeshdError, UsageError
-from meshd.vocabulary import Endpoint
+from meshd.vocabulary import MESH_PORT, Endpoint
 
 PATIENCE_S: Final = 1.0
 ANSWER_S: Final = 2.0

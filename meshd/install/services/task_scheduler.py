@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.config import HTTP_PORT, MESH_PORT
 from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed, lasting
 from meshd.install.services import keepalive
 from meshd.install.services.service import PATIENCE_S, Service, stop, wait_until
+from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 _NAME: Final = "meshd"
 _ELEVATE: Final = 'open the terminal with "Run as administrator"'

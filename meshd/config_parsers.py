@@ -1,0 +1,273 @@
+"""The parsers of the values in `config.py`. Each takes the text that a user typed, and raises ValueError to say what is wrong.
+
+A function that takes bounds or choices returns such a parser.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from meshd import user_text
+from meshd.dtypes import SAFETENSORS
+from meshd.models.hash_draft import parse_hash_draft
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.names import ascii_name, without_host
+from meshd.vocabulary import HTTP_PORT, MAX_MODELS, MESH_PORT, Endpoint, LayerRange, is_model_name, is_node_name
+
+_ALIASES: Final = {  # other programs' names for our values
+    "bfloat16": "bf16",
+    "float16": "fp16",
+    "half": "fp16",
+    "f16": "fp16",
+    "float32": "fp32",
+    "f32": "fp32",
+    "warn": "warning",
+}
+BOOLEAN_WORDS: Final = {
+    "1": True,
+    "true": True,
+    "yes": True,
+    "on": True,
+    "0": False,
+    "false": False,
+    "no": False,
+    "off": False,
+}
+
+
+def _endpoint(default_port: int) -> Callable[[str], Endpoint]:
+    def parse(text: str) -> Endpoint:
+        if "://" in text:
+            raise ValueError(f"{text!r} is a URL; give HOST:PORT")
+        return _named(Endpoint.parse(text, default_port))
+
+    return parse
+
+
+def listen_address(default_port: int) -> Callable[[str], Endpoint]:
+    """Return a parser for a listen address. For a bare port, `config.settled` fills in the default host."""
+
+    def parse(text: str) -> Endpoint:
+        port = text.strip().removeprefix(":")
+        if port.isascii() and port.isdecimal():
+            return replace(Endpoint.parse(f"localhost:{port}"), host="")
+        return _endpoint(default_port)(text)
+
+    return parse
+
+
+def _named(endpoint: Endpoint) -> Endpoint:
+    """Reject names that IDNA cannot encode; the resolver would raise UnicodeError, not OSError."""
+    try:
+        endpoint.host.encode("idna")
+    except UnicodeError:
+        raise ValueError(f"{endpoint.host[:200]!r} cannot be the name of a host") from None
+    return endpoint
+
+
+def advertised_address(text: str) -> Endpoint:
+    """Parse an advertised address. Reject wildcards: peers receive it verbatim and would dial themselves."""
+    endpoint = _endpoint(0)(text)
+    if endpoint.is_any:
+        raise ValueError(
+            f"{text!r} is not an address that a peer can reach; give that of an interface, or leave it out"
+        )
+    return endpoint
+
+
+def mesh_addresses(text: str) -> tuple[Endpoint, ...]:
+    """Parse mesh addresses. Users often paste a URL or the HTTP port, so the error names the right port."""
+    found = []
+    for part in filter(None, (p.strip() for p in text.split(","))):
+        if "://" in part:
+            raise ValueError(f"{part!r} is a URL; give the mesh address, HOST:{MESH_PORT} by default")
+        endpoint = _named(Endpoint.parse(part, MESH_PORT))
+        if endpoint.port == HTTP_PORT:
+            raise ValueError(f"{part!r} is the HTTP port; give the mesh port, {endpoint.host}:{MESH_PORT} by default")
+        found.append(endpoint)
+    if not found:
+        raise ValueError("no address given")
+    return tuple(found)
+
+
+def host_names(text: str) -> tuple[str, ...]:
+    """Parse host names. A port is dropped, since the Host check ignores it."""
+    names = text.replace(",", " ").split()
+    for name in names:
+        if not re.fullmatch(r"[\w.-]{1,253}(:\d+)?", name, re.ASCII):
+            raise ValueError(f"{name!r} is not a host name such as llm.example.org")
+    return tuple(name.partition(":")[0] for name in names)
+
+
+def origins(text: str) -> tuple[str, ...]:
+    """Parse origins into the form that browsers send. ``*`` stands for any port, any host of an app's scheme, or any origin."""
+    origins = []
+    for origin in text.lower().replace(",", " ").split():
+        exact = r"[a-z][a-z\d+.-]*://([\w.-]+|\[[\da-f:]+\])(:\d+|:\*)?/?"
+        if not re.fullmatch(rf"\*|{exact}|(?!https?:)[a-z][a-z\d+.-]*://\*", origin, re.ASCII):
+            raise ValueError(f"{origin!r} is not an origin such as https://example.org, http://localhost:* or app://*")
+        default_port = {"http": ":80", "https": ":443"}.get(origin.partition(":")[0], "")
+        origins.append(origin.removesuffix("/").removesuffix(default_port))
+    return tuple(origins)
+
+
+def layer_range(text: str) -> LayerRange | None:
+    """Parse a layer range; None for ``auto``. Raises ValueError."""
+    if text.strip().lower() == "auto":
+        return None
+    return LayerRange.parse(re.sub(r"(?<=\d)\s*[:,]\s*(?=\d)", "..", text))  # as routes and JSON documents spell it
+
+
+def split_models(text: str) -> list[str]:
+    """Split at the commas between models; an option of a rehearsal model stays with it."""
+    return [name.strip() for name in re.split(r",(?!\s*\w+=)", text)]
+
+
+def models(text: str) -> str:
+    """Parse a list of models. Of a model that is given twice, the later options count."""
+    names = {name.partition(",")[0]: name for name in map(model_name, split_models(text))}.values()
+    if len(names) > MAX_MODELS:
+        raise ValueError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
+    return ",".join(names)
+
+
+def model_name(text: str) -> str:
+    """Parse one model of ``--model``. Raises ValueError; for the rehearsal model UsageError."""
+    if text.startswith("hash:"):
+        parse_hash_model(text)
+        return text
+    text = ascii_name(without_host(text))
+    if not is_model_name(text):
+        raise ValueError(
+            f"{text!r} is not a model name; a folder or a .gguf is pulled first (meshd pull), which prints its name"
+        )
+    base, variant, dtype = text.partition("@")
+    if variant and dtype.lower() not in SAFETENSORS:
+        raise ValueError(
+            f"{text!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}; a revision is pulled first (meshd pull {text}), "
+            f"and started as {base}"
+        )
+    return f"{base}{variant}{dtype.lower()}"
+
+
+def draft(text: str) -> str:
+    """Parse ``auto``, ``off`` or the name of a draft model."""
+    if text.lower() in ("auto", "off"):
+        return text.lower()
+    if not text.startswith("hash:"):
+        return model_name(text)
+    parse_hash_draft(text)
+    return text
+
+
+def node_name(text: str) -> str:
+    """Parse a node's name."""
+    if not is_node_name(text):
+        raise ValueError(f"{text!r} is not a name (letters, digits, dot, dash, underscore; at most 64)")
+    return text
+
+
+def boolean(text: str) -> bool:
+    """Parse one of `BOOLEAN_WORDS`."""
+    if text.strip().lower() not in BOOLEAN_WORDS:
+        raise ValueError(f"{text!r} is not true or false")
+    return BOOLEAN_WORDS[text.strip().lower()]
+
+
+def integer(low: int, high: int = 1 << 40) -> Callable[[str], int]:
+    """Return a parser for a whole number between the bounds, which are included."""
+
+    def parse(text: str) -> int:
+        try:
+            value = int(text)
+        except ValueError:
+            raise ValueError(f"{text!r} is not a whole number") from None
+        if not low <= value <= high:
+            raise ValueError(f"{text} is not between {low} and {high}")
+        return value
+
+    return parse
+
+
+def hashed_url(text: str) -> str:
+    """Parse a URL or path that ends in its SHA-256."""
+    if not re.fullmatch(r".+#sha256=[0-9a-fA-F]{64}", text.strip()):
+        raise ValueError(f"{text!r} must end in #sha256= and the 64 digits that `sha256sum` prints for the file")
+    return text.strip()
+
+
+def node_ids(text: str) -> tuple[str, ...]:
+    """Parse a list of node ids."""
+    ids = text.lower().replace(",", " ").split()
+    if not ids or not all(re.fullmatch("[0-9a-f]{32}", each) for each in ids):
+        raise ValueError(f"{text!r} is not a list of node ids; `meshd identity show` prints a device's id")
+    return tuple(ids)
+
+
+def megabytes(text: str) -> int:
+    """Parse a size such as ``512`` or ``4GB``, in MB."""
+    return integer(0)(str(user_text.parse_mb(text)))
+
+
+def number(low: float, high: float) -> Callable[[str], float]:
+    """Return a parser for a number or a percentage between the bounds, which are included."""
+
+    def parse(text: str) -> float:
+        try:
+            value = float(text[:-1]) / 100 if text.endswith("%") else float(text)
+        except ValueError:
+            raise ValueError(f"{text!r} is not a number") from None
+        if not low <= value <= high:  # also false for nan
+            raise ValueError(f"{text} is not between {low:g} and {high:g}")
+        return value
+
+    return parse
+
+
+def seconds(low: float, high: float) -> Callable[[str], float]:
+    """Return a parser for a duration such as ``90`` or ``5m``."""
+    return lambda text: number(low, high)(str(user_text.parse_seconds(text)))
+
+
+def choice(*allowed: str) -> Callable[[str], str]:
+    """Return a parser for one of these words, or another program's name for it."""
+
+    def parse(text: str) -> str:
+        word = text.strip().lower()
+        word = _ALIASES.get(word, word)
+        if word not in allowed:
+            raise ValueError(f"{text!r} is not one of {', '.join(allowed)}")
+        return word
+
+    return parse
+
+
+def path(text: str) -> Path:
+    """Parse a path, and expand ``~``."""
+    if not text or "\0" in text:  # "" would be the folder that the daemon happens to start in
+        raise ValueError(f"{text!r} is not a path")
+    try:
+        return Path(text).expanduser()
+    except RuntimeError as error:  # ~nobody/x
+        raise ValueError(f"{text!r}: {error}") from None
+
+
+def beacon(text: str) -> str | None:
+    """Parse a beacon channel: ``ble``, ``-`` or a path, which is made absolute. None for ``off``."""
+    word = text.strip().lower()
+    if BOOLEAN_WORDS.get(word):
+        raise ValueError(f"{text!r} names no channel; give ble, the path of a file or serial port, or -")
+    if word in BOOLEAN_WORDS or word == "none":
+        return None
+    return {"ble": "ble", "bluetooth": "ble", "-": "-"}.get(word) or str(path(text).absolute())
+
+
+def key_file(text: str) -> Path:
+    """Parse the path of a key's file. A key in its place is refused, and not shown."""
+    if re.search(r"\bmesh-(key-v1:|[0-9a-f]{40})", text, re.IGNORECASE):  # not shown: it is a secret
+        raise ValueError("this is a key; give the file that holds it, or add a mesh key with `meshd key add LINE`")
+    return path(text)
