@@ -1,21 +1,27 @@
-"""A node's draft model gives its memory back to layers, and returns when they have left. In virtual time."""
+"""A node's draft model gives way to layers and to the device's owner, and returns afterwards. In virtual time."""
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
+import pytest
 import trio
 
 from meshd import config
+from meshd.chain.drafter import BeginLine
+from meshd.chain.remote_drafter import DraftInvite, Ready
 from meshd.directory import Directory
 from meshd.election.budget import Footprint
+from meshd.errors import NotReady
 from meshd.hosting import draft_sources
 from meshd.hosting.draft_sources import LONGEST_PAUSE_S, DraftService
 from meshd.hosting.replica import NodeMemory
+from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB, Health, LayerRange
 from tests.chain.room import node_id
 from tests.copies.test_rooms import virtual
 from tests.fakes.services import FakeRoster
@@ -75,3 +81,27 @@ async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path
             await trio.sleep(LONGEST_PAUSE_S)
             assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), ())
             nursery.cancel_scope.cancel()
+
+
+@virtual
+async def test_a_node_that_yields_guesses_for_nobody_until_it_returns(tmp_path):
+    rehearsal, stream = parse_hash_model("hash:8"), AsyncMock()
+    large, invite = LocalModel(LARGE, rehearsal=rehearsal), DraftInvite("hash:right=100").message()
+    settings = config.as_given(["--state-dir", str(tmp_path)])
+    roster = SimpleNamespace(health=Health(yielding=True))
+    service = DraftService(settings, roster, None, served=ServedModel(large), memory=NodeMemory(settings), fetcher=None)
+    serving = SimpleNamespace(found=AsyncMock(return_value=large), placement=SimpleNamespace(gpu=""))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(service.run, serving)
+        with pytest.raises(NotReady, match="stepped back"):
+            await service.serve(node_id(2), invite, stream)
+
+        roster.health = Health()
+        await service.serve(node_id(2), invite, stream)
+        assert stream.send.await_args.args[0].kind == Ready.KIND
+
+        roster.health = Health(yielding=True)
+        await trio.sleep(1)
+        with pytest.raises(NotReady, match="no draft model loaded"):
+            await service.serve(node_id(2), BeginLine("", 1, Sampling()).message(), stream)
+        nursery.cancel_scope.cancel()
