@@ -18,7 +18,7 @@ from meshd import system
 from meshd.errors import CallerError
 
 if TYPE_CHECKING:
-    from pypdf import PdfReader
+    from pypdf import PageObject, PdfReader
 
 REFUSED: Final = 3  # the exit status when the output says what is wrong with the request
 MAX_CHARS: Final = 2_000_000
@@ -61,11 +61,29 @@ def _pages(reader: PdfReader, max_chars: int) -> tuple[list[str], int]:
         raise CallerError("the PDF needs a password: save a copy without one")
     pages, left = [], max_chars
     for page in reader.pages:
-        text = page.extract_text().translate(_PLAIN).encode(errors="replace").decode().strip()
+        text = "\n".join([page.extract_text().strip(), *_filled_in(page)])
+        text = text.translate(_PLAIN).encode(errors="replace").decode().strip()
         pages.append(text[:MAX_CHARS])
         if (left := left - len(text)) <= 0:
             break
     return pages, len(reader.pages)
+
+
+def _filled_in(page: PageObject) -> list[str]:
+    """A line for each field of a form that has a value. Those are no part of the page's text."""
+    lines = []
+    for annotation in page.annotations or ():
+        if isinstance(widget := annotation.get_object(), dict) and widget.get("/Subtype") == "/Widget":
+            field: Any = widget if "/T" in widget or "/Parent" not in widget else widget["/Parent"]
+            known = {
+                key: field[key] for key in ("/TU", "/T", "/V") if key in field
+            }  # `get` would not follow references
+            values = value if isinstance(value := known.get("/V"), list) else [value]
+            if chosen := [
+                each.removeprefix("/") for each in values if isinstance(each, str) and each not in ("", "/Off")
+            ]:
+                lines.append(f"{known.get('/TU') or known.get('/T', '')}: {', '.join(chosen)}")
+    return list(dict.fromkeys(lines))  # each button of a group has the group's value
 
 
 def main() -> int:

@@ -3,7 +3,7 @@
 import io
 
 from pypdf import PdfWriter
-from pypdf.generic import ContentStream, DictionaryObject, NameObject
+from pypdf.generic import ContentStream, DictionaryObject, NameObject, TextStringObject
 
 
 def pdf(*pages: str, password: str | None = None) -> bytes:
@@ -18,6 +18,18 @@ def pdf(*pages: str, password: str | None = None) -> bytes:
         page.replace_contents(content)
     if password is not None:
         writer.encrypt(password, "owner", algorithm="AES-256-R5")
+    writer.write(out := io.BytesIO())
+    return out.getvalue()
+
+
+def form(text: str, **fields: str) -> bytes:
+    """A page with filled-in fields. A value with a slash is that of a box to tick."""
+    writer = PdfWriter(clone_from=io.BytesIO(pdf(text)))
+    for name, value in fields.items():
+        kind = NameObject if value.startswith("/") else TextStringObject
+        widget = _named(Subtype="/Widget")
+        widget |= {NameObject("/T"): TextStringObject(name), NameObject("/V"): kind(value)}
+        writer.add_annotation(0, widget)
     writer.write(out := io.BytesIO())
     return out.getvalue()
 

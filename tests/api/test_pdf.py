@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.api import pdf as route
 from meshd.api.pdf_reader import read_untrusted
 from meshd.errors import CallerError
-from tests.api.pdfs import pdf
+from tests.api.pdfs import form, pdf
 from tests.api.rig import Rig, client
 
 THREE = pdf("one\ntwo", "", "\xaene")  # \xae is the sign "fi"
@@ -24,6 +24,11 @@ def body(data, **more):
 def test_pages_are_read_until_there_is_enough_text():
     assert read_untrusted(body(THREE)) == {"pages": ["one\ntwo", "", "fine"], "total_pages": 3}
     assert read_untrusted(body(THREE, max_chars=5)) == {"pages": ["one\ntwo"], "total_pages": 3}
+
+
+def test_what_was_filled_into_a_form_is_read():
+    filled = form("Lease", Tenant="Zoë", Phone="", Pets="/Yes", Garage="/Off")
+    assert read_untrusted(body(filled))["pages"] == ["Lease\nTenant: Zoë\nPets: Yes"]
 
 
 def test_a_file_that_only_forbids_changes_is_read():
