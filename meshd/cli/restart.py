@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 import typer
 
 from meshd.client import Client, NoEntry, RequestFailed
-from meshd.errors import LocalError
+from meshd.errors import LocalError, NotFound
 from meshd.upgrade.trial import HAND_OVER_S
 
 RESTART_S: Final = 60.0
@@ -35,7 +35,9 @@ def restart(node: Client, *, anew: bool = False) -> None:
     try:
         node.post("/admin/restart", {"anew": anew})
     except RequestFailed as error:
-        raise LocalError(f"stop this device's node and start it again; it cannot restart itself: {error}") from None
+        if error.http_status == NotFound.status:
+            raise LocalError("the node is too old to restart itself: stop it, and start it again") from None
+        raise LocalError(f"the node goes on running, and was not restarted: {error}") from None
     typer.echo("restarting this device's node", err=True)
     if not wait_for(lambda: _epoch(node) not in (before, None), HAND_OVER_S if anew else RESTART_S):
         raise LocalError("this device's node has not come back; `meshd logs` shows why")

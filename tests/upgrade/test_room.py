@@ -107,6 +107,18 @@ def test_a_restart_refuses_no_client(room):
     assert get(room["second"], "/mesh/peers")["self"]["epoch"] > epoch
 
 
+def test_a_node_with_wrong_settings_is_not_restarted_and_goes_on_running(room, capsys):
+    settings, url = room["second"] / "meshd.toml", background.own_url(room["second"])
+    right = settings.read_text()
+    settings.write_text(f"threds = 2\n{right}")
+    try:
+        assert cli.run(["restart", "--state-dir", str(room["second"])]) == 1
+    finally:
+        settings.write_text(right)
+    said = capsys.readouterr().err
+    assert ("goes on running" in said, "threds" in said, background.find(room["second"]).url) == (True, True, url)
+
+
 def test_a_question_starts_the_node_of_a_device_that_has_a_room(room):
     background.stop(room["second"])
     answered = meshd("ask", "hi", "--max-tokens", "4", MESHD_STATE_DIR=str(room["second"]), MESHD_URL="")
