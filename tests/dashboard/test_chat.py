@@ -174,6 +174,12 @@ def test_formulas_are_typeset_and_prices_and_mistakes_stay_text(page, rig):
     assert page.js("document.querySelectorAll('.words math').length") == 5
 
 
+def test_a_formula_may_have_spaces_inside_its_dollar_signs(page, rig):
+    rig.chain.ids = (*rb"For $ x $, $ y = x^2 $. It costs 5 $ or 6 $, and $ 7 = $ 3 + $ 4.", EOS)
+    assert ask(page, "go").endswith("It costs 5 $ or 6 $, and $ 7 = $ 3 + $ 4.")
+    assert page.js("[...document.querySelectorAll('.words math')].map((each) => each.textContent)") == ["x", "y=x2"]
+
+
 def test_a_text_file_reads_the_same_however_it_was_saved(page, rig, tmp_path):
     text = "Grüße\r\nfür 5 €\r\n"
     saved = [text.encode(each) for each in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252")]
@@ -187,11 +193,22 @@ def test_a_text_file_reads_the_same_however_it_was_saved(page, rig, tmp_path):
     assert page.text(".thumbnails").count("Windows-1252") == 1
 
 
+def test_a_few_bad_bytes_leave_the_rest_of_a_text_file_as_it_is(page, rig, tmp_path):
+    text = "Grüße für 5 €\n" * 9
+    saved = {"cut": f"{text}ü".encode()[:-1], "gap": text.encode() + bytes(64), "nul": f"\0{text}\n".encode()}
+    for name, data in saved.items():
+        (tmp_path / name).write_bytes(data)
+    page.choose("#chat-file-input", *sorted(tmp_path.iterdir()))
+    ask(page, "Well?")
+    assert (prompt(rig).count("\nGrüße für 5 €"), page.text(".thumbnails").count("1 damaged character")) == (27, 1)
+
+
 def test_a_file_that_cannot_be_read_says_why_and_the_question_is_kept(page, rig, tmp_path):
     files = {
         "scan.pdf": (pdf(""), "has no text, as with a scan"),
         "a.zip": (b"PK\x03\x04\x14\x00\x00\x08", "neither text"),
         "a.docx": (b"PK", "Save it as PDF"),
+        "cyrillic.txt": ("Добрый день, мир".encode("cp1251"), "Save it as UTF-8"),
         "empty.txt": (b"", "is empty"),
         "long.pdf": (
             pdf("The first page.", *["word " * 100] * 40),

@@ -77,24 +77,33 @@ async function readPdf(file, most) {
 
 // Text as editors save it: UTF-8 or UTF-16, with or without a byte-order mark, or Windows' older Western encoding.
 function decodeText(bytes) {
-  const notes = [];
-  let text;
-  try {
-    text = new TextDecoder(encodingOf(bytes), { fatal: true }).decode(bytes);
-  } catch {
-    text = new TextDecoder("windows-1252").decode(bytes);
-    notes.push("not Unicode, read as Windows-1252");
+  const encoding = encodingOf(bytes);
+  const whole = new TextDecoder(encoding).decode(bytes);
+  // A log has a run of zeros where the power failed. Files that are no text have such bytes all over.
+  if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
+    throw new Unreadable("It is neither text, a PDF nor a picture.");
+  const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
+  if (!text) throw new Unreadable("It is empty.");
+  if (encoding !== "windows-1252") {
+    const damaged = countOf(/\ufffd/g, text);
+    return { text, notes: [damaged > 0 && count(damaged, "damaged character")] };
   }
-  if (/[\0-\x06\x10-\x17]/.test(text)) throw new Unreadable("It is neither text, a PDF nor a picture.");
-  if (!text.trim()) throw new Unreadable("It is empty.");
-  return { text: text.replace(/\r\n?/g, "\n").trimEnd(), notes };
+  // Western words have few accents in a row. Whole words of them are Cyrillic, Greek, Chinese or the like.
+  if (countOf(/[^\0-\x7f]{4}/g, text) > countOf(/[^\0-\x7f]/g, text) / 12)
+    throw new Unreadable("Its encoding is neither Unicode nor Western. Save it as UTF-8.");
+  return { text, notes: ["not Unicode, read as Windows-1252"] };
 }
 
+const countOf = (pattern, text) => text.match(pattern)?.length ?? 0;
+
 function encodingOf(bytes) {
-  const mark = (bytes[0] << 8) | bytes[1];
-  if (mark === 0xfffe || mark === 0xfeff) return mark === 0xfffe ? "utf-16le" : "utf-16be";
+  const marked = { 0xfffe: "utf-16le", 0xfeff: "utf-16be", 0xefbb: "utf-8" }[(bytes[0] << 8) | bytes[1]];
+  if (marked) return marked;
   // Without a mark, UTF-16 shows in the zero byte beside each space, digit and Latin letter.
-  const zeros = (parity) => bytes.subarray(0, 4096).filter((byte, index) => byte === 0 && index % 2 === parity).length;
-  const [even, odd] = [zeros(0), zeros(1)];
-  return odd > 4 * even ? "utf-16le" : even > 4 * odd ? "utf-16be" : "utf-8";
+  const sample = bytes.subarray(0, 4096);
+  const [even, odd] = [0, 1].map((parity) => sample.filter((byte, index) => byte === 0 && index % 2 === parity).length);
+  if (Math.max(even, odd) > Math.max(4 * Math.min(even, odd), sample.length / 100)) return odd > even ? "utf-16le" : "utf-16be";
+  // A few bad bytes, as where a file was cut off, do not make the rest another encoding.
+  const text = new TextDecoder().decode(bytes);
+  return countOf(/\ufffd/g, text) > countOf(/[^\0-\x7f\ufffd]/g, text) ? "windows-1252" : "utf-8";
 }

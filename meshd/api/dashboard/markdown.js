@@ -10,7 +10,7 @@ const parser = new MarkdownIt({ html: false, linkify: true });
 parser.use(tex, { delimiters: "all", render: String }); // only its tokens are used
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is not a web site
 
-parser.inline.ruler.before("escape", "display_in_line", displayInLine);
+parser.inline.ruler.before("escape", "loose_formula", looseFormula);
 
 const PLAIN_TAGS = new Set(["p", "ul", "li", "blockquote", "strong", "em", "s", "thead", "tbody", "tr"]);
 const HIGHLIGHT_CHARS = 20000; // a growing block is highlighted again with every token
@@ -34,13 +34,14 @@ const ALIASES = {
 // Returns the top-level blocks.
 export const markdown = (text) => build(parser.parse(text, {}));
 
-// Models also write $$…$$ and \[…\] within a line, which the plugin leaves as text. An escaped [word] is no formula.
-function displayInLine(state, silent) {
-  const found = /^(?:\$\$([^$]+)\$\$|\\\[([^]*?[\\^_=][^]*?)\\\])/.exec(
+// Models also write $$…$$ and \[…\] within a line, and $ … $ with spaces, which the plugin leaves as text. An escaped [word] is
+// no formula, and neither is what stands between two prices.
+function looseFormula(state, silent) {
+  const found = /^(?:\$\$([^$]+)\$\$|\\\[([^]*?[\\^_=][^]*?)\\\]|\$ ([a-zA-Z]|[^$`\n]*[\\^_=][^$`\n]*) \$(?! ?\d))/.exec(
     state.src.slice(state.pos, Math.min(state.posMax, state.pos + 1000)),
   );
   if (!found) return false;
-  if (!silent) state.push("math_inline", "math", 0).content = found[1] ?? found[2];
+  if (!silent) state.push("math_inline", "math", 0).content = found[1] ?? found[2] ?? found[3];
   state.pos += found[0].length;
   return true;
 }
