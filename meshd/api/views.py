@@ -18,7 +18,7 @@ from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.routing.gone import gone_holders, gone_json
 from meshd.routing.splits import can_split
-from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeStatus, Offer
+from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 
 
 def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> dict[str, Any]:
@@ -149,6 +149,8 @@ def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
         "one_way": member.one_way,
         "beacon_only": member.beacon_only,
         "rtt_ms": _rounded(member.rtt_ms, 3),
+        "site": directory.label(NodeId(advert.site)) if advert.site else None,
+        "far": member.far_ms > 0,
         "capacity_mb": advert.capability.capacity_mb,
         "layer_ms": round(advert.capability.layer_ms_1, 4),
         "can_split": can_split(member),

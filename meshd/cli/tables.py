@@ -90,8 +90,12 @@ def _layers(pair: Any) -> str:
 
 
 def peers_table(document: Mapping[str, Any]) -> RenderableType:
-    """Render one row per node."""
-    return _Fitting([_peer_row(peer, is_asked=peer is document["self"]) for peer in everybody(document)])
+    """Render one row per node. A room in one place has no column of sites."""
+    rows = [_peer_row(peer, is_asked=peer is document["self"]) for peer in everybody(document)]
+    if not any(row["site"] for row in rows):
+        for row in rows:
+            del row["site"]
+    return _Fitting(rows)
 
 
 def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Text]:
@@ -104,6 +108,7 @@ def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Tex
         "role": peer["role"],
         "layers": _layers(peer["layers"]),
         "admitted": "-" if peer["layers"] is None or peer["state"] in ("dead", "left") else admitted,
+        "site": peer.get("site") or "",
         "heard": "" if is_asked or peer["last_heard_s"] is None else f"{peer['last_heard_s']:.1f} s",
         "rtt": "" if peer["rtt_ms"] is None else f"{peer['rtt_ms']:.1f} ms",
         "queue": str(health.get("queue_depth", ""))

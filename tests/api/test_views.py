@@ -178,6 +178,12 @@ def test_a_peer_object_has_every_field() -> None:
     assert other["state"] == "alive"
 
 
+def test_a_site_has_the_name_of_one_of_its_nodes() -> None:
+    near, far = member(node(1), "n1", (0, 15)), replace(member(node(2), "n2", (15, 30), site=node(3)), far_ms=40.0)
+    told = views.peers_json(room(near, far, member(node(3), "n3", None)))
+    assert [(peer["site"], peer["far"]) for peer in (told["self"], told["peers"][0])] == [(None, False), ("n3", True)]
+
+
 def test_the_engine_follows_from_the_dtype_of_the_layers() -> None:
     nodes = [("bf16", (0, 30)), ("Q4_K", (0, 15)), ("Q4_K", None)]
     members = [member(node(i), f"n{i}", held, dtype=dtype) for i, (dtype, held) in enumerate(nodes, 1)]

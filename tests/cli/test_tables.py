@@ -80,6 +80,13 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
     assert "\N{HORIZONTAL ELLIPSIS}" not in shown(80)
 
 
+def test_a_room_across_places_has_a_column_of_sites() -> None:
+    out, far = io.StringIO(), {**peer("n2", [15, 30]), "site": "attic", "last_heard_s": 1.0}
+    Console(file=out, width=80).print(peers_table({"self": peer("n1", [0, 15]), "peers": [far]}))
+    headings, _, row = out.getvalue().splitlines()
+    assert row.index("attic") == headings.index("site")
+
+
 def test_nobody_admits_the_dead() -> None:
     out = io.StringIO()
     dead = {**peer("n2", [15, 30]), "state": "dead", "admitted": None, "last_heard_s": 9.0}

@@ -86,6 +86,17 @@ def test_a_device_that_steps_back_and_a_models_typed_name_are_shown(browser):
         page.close()
 
 
+def test_a_room_across_places_shows_the_site_of_each_device(browser):
+    far = replace(member(N2, "n2", (15, 30), site=N2), far_ms=40.0, rtt_ms=42.0)
+    with served(Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15), site=N1), far]))) as url:
+        page = browser.page(url)
+        room_is(page, "ready")
+        page.click("#devices-open")
+        shows(page, ".device:first-child", "n1's, near")
+        shows(page, ".device:last-child", "n2's, 42 ms away")
+        page.close()
+
+
 def test_a_key_that_is_no_admins_sees_no_controls(browser):
     with served(Rig(), guards=Guards(Access((ApiKey.of("k" * 20, Right.INFER),), trust_loopback=False))) as url:
         page = browser.page(f"{url}/#key={'k' * 20}")

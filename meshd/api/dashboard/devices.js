@@ -1,6 +1,6 @@
 // The Devices dialog: each device's memory, layers, speed and version, and what an admin can have it do.
 
-import { $, count, el, icon, keyed, mb, patch, percent, pick, range, say } from "./dom.js";
+import { $, count, el, icon, keyed, mb, ms, patch, percent, pick, range, say } from "./dom.js";
 import { post } from "./http.js";
 import { failure, isAdmin, onlyLooking } from "./rights.js";
 import { byName, isBlocked, isPresent, offersOf, shownName, stateOf, STATES, symbolOf } from "./room.js";
@@ -14,12 +14,12 @@ const ACTIONS = {
   restart: ["Restart", "It hands its answers over, restarts meshd and loads its layers again.", "is restarting"],
   remove: [
     "Remove",
-    "It forgets the room's key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
+    "It forgets the mesh key and stops. Only a new invite brings it back. If meshd starts at boot there, run 'meshd service uninstall' on it too.",
     "is leaving the room",
   ],
 };
 const BLOCKING =
-  "It is away, so the other devices will block it. It keeps the room's key: if it was stolen, replace the key as well.";
+  "It is away, so the other devices will block it. It keeps the mesh key: if it was stolen, replace the key as well.";
 let view = null;
 let admin = false;
 
@@ -86,8 +86,11 @@ function factsOf(device) {
   const speed = device.layer_ms ? `${device.layer_ms.toFixed(2)} ms a layer` : "not measured yet";
   const version = ["Version", `meshd ${device.version}`];
   if (!isPresent(device)) return [version];
-  return [["Layers", held.length ? held.map(part) : "none"], ["Speed", speed], version, memory];
+  const site = device.site || device.far ? [["Site", siteOf(device)]] : [];
+  return [["Layers", held.length ? held.map(part) : "none"], ["Speed", speed], version, ...site, memory];
 }
+
+const siteOf = ({ site, far, rtt_ms }) => [site ? `${site}'s` : "another", far ? `, ${ms(rtt_ms)} away` : ", near"];
 
 function actionsFor(device) {
   if (isBlocked(device)) return [];
