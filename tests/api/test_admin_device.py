@@ -55,7 +55,7 @@ class TwoNodes:
         if node != N2:
             raise PeerError("unknown stream kind 'device.order'") if node == OLD else LinkLost("no route")
 
-        async def opened(message):
+        async def opened(message, **_):
             await self.controls[N2].serve(N1, message, theirs := AsyncMock())
             return Mock(receive=AsyncMock(return_value=theirs.send.call_args.args[0]))
 
