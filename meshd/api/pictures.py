@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
+from urllib.parse import unquote_to_bytes
 
 import trio
 
@@ -27,7 +28,7 @@ MAX_PICTURES: Final = 128
 _BLIND: Final = "this model reads only text. Pictures need a GGUF model with a projector (mmproj), such as SmolVLM"
 _OWN: Final = "an assistant's message cannot hold a picture"
 _NOT_DIGITS: Final = re.compile(r"\D+")
-_DATA_URL: Final = re.compile(r"data:[^,]{0,200};base64,", re.IGNORECASE)
+_DATA_URL: Final = re.compile(r"(?:\s{0,80}data:[^,]{0,200}base64 ?,){1,2}", re.IGNORECASE)  # some apps add it twice
 _URL: Final = re.compile(r"[A-Za-z][\w+.-]{0,20}:")
 _PIECE_CHARS: Final = 256 << 10  # about a millisecond, for which the interpreter does nothing else
 _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
@@ -115,8 +116,9 @@ def _file(text: str) -> bytes:
     file, rest = io.BytesIO(), b""
     try:
         for at in range(header.end() if header else 0, len(text), _PIECE_CHARS):
-            rest += text[at : at + _PIECE_CHARS].encode("ascii").translate(_URL_SAFE, b" \t\r\n=")
-            whole = len(rest) - len(rest) % 4
+            rest = unquote_to_bytes(rest + text[at : at + _PIECE_CHARS].encode("ascii"))
+            rest = rest.translate(_URL_SAFE, b" \t\r\n=")
+            whole = max(len(rest) - 2, 0) // 4 * 4  # the last two may be the beginning of an escape such as %2B
             file.write(binascii.a2b_base64(rest[:whole], strict_mode=True))
             rest = rest[whole:]
         file.write(binascii.a2b_base64(rest + b"=" * (-len(rest) % 4), strict_mode=True))

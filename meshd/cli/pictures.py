@@ -16,7 +16,7 @@ from meshd.client.answer import Content
 from meshd.errors import UsageError
 from meshd.inference.pictures import MAX_FILE_BYTES
 
-_ENDING: Final = re.compile(r"\.(?:png|jpe?g|webp|gif|bmp|heic|avif)\b(?!\.?[\w/-])", re.IGNORECASE)
+_ENDING: Final = re.compile(r"\.(?:png|jpe?g|jfif|webp|avif|gif|bmp|hei[cf]|tiff?)\b(?!\.?[\w/-])", re.IGNORECASE)
 _BEGINNING: Final = re.compile(r"(?<![^\s'\"(])(?=\S)")
 _MEANT_AS_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
 _LONGEST_PATH: Final = 1024

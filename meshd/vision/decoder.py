@@ -8,45 +8,84 @@ from __future__ import annotations
 
 import io
 import math
+import re
+import struct
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshd.errors import CallerError, ModelRefused
 from meshd.inference.text import messages
 from meshd.inference.text.worker.serve import Answerer, serve
 
-FORMATS: Final = ("PNG", "JPEG", "WEBP", "GIF", "BMP")
+if TYPE_CHECKING:
+    from PIL.Image import Image as PillowImage
+
+FORMATS: Final = ("PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP")
 MAX_PIXELS: Final = 64_000_000  # the sensors of phones have 48 or 50 million
 MAX_ASPECT: Final = 200  # a side of a thinner strip would be scaled to nothing
 KEPT_PIXELS: Final = 2048 * 2048  # no projector looks at more
 _MEMORY_BYTES: Final = 1280 << 20  # WebP takes four copies of a picture
-_OTHER_FORMATS: Final = {b"ftyphei": "HEIC", b"ftypmif1": "HEIC", b"ftypavif": "AVIF", b"<svg": "SVG", b"%PDF": "PDF"}
+_METADATA_BYTES: Final = 64 << 20  # of a PNG; Photoshop writes megabytes of a file's history into it
+_OTHER_FORMATS: Final = {
+    "HEIC": rb"(?s).{4}ftyp(hei|mif1)",
+    "TIFF": rb"II\*\0|MM\0\*",
+    "PDF": rb"%PDF",
+    "a web page": rb"(?i)\s*<(!doctype )?html",
+    "SVG": rb"(?s).{0,256}<svg",
+}
+_ORIENTATION: Final = 0x0112
+_TURNS: Final = dict[object, str](
+    enumerate(
+        ("FLIP_LEFT_RIGHT", "ROTATE_180", "FLIP_TOP_BOTTOM", "TRANSPOSE", "ROTATE_270", "TRANSVERSE", "ROTATE_90"), 2
+    )
+)
 
 
 def decode(data: bytes) -> messages.Pixels:
     """The picture upright, on white where it is transparent, and with at most `KEPT_PIXELS`. Raises CallerError."""
-    from PIL import Image, ImageOps, UnidentifiedImageError  # noqa: PLC0415  # some platforms have no wheel
+    from PIL import AvifImagePlugin, Image, PngImagePlugin, UnidentifiedImageError  # noqa: PLC0415  # see `_load`
 
     Image.MAX_IMAGE_PIXELS = None  # the check below has a better message
+    PngImagePlugin.MAX_TEXT_CHUNK = _METADATA_BYTES
+    AvifImagePlugin.DEFAULT_MAX_THREADS = 1  # the stacks of more would count against this process's memory
     try:
         image: Image.Image = Image.open(io.BytesIO(data), formats=FORMATS)
         _check_size(*image.size)
         image.draft(None, _kept(*image.size))  # a JPEG is then unpacked at a half or a quarter
-        ImageOps.exif_transpose(image, in_place=True)
-        if image.mode.startswith("I"):  # 16 bits of grey, which would be clipped instead of scaled
-            image = image.convert("I").point(lambda value: value / 256)
+        image.load()
+        orientation = _orientation(image)
+        if image.mode.startswith("I"):
+            image = _grey_of_8_bits(image)
         mode = "RGBA" if image.has_transparency_data else "RGB"
         image = image if image.mode == mode else image.convert(mode)
         image = image.resize(_kept(*image.size), Image.Resampling.LANCZOS, reducing_gap=2)
         if mode == "RGBA":
             image = Image.alpha_composite(Image.new(mode, image.size, "white"), image).convert("RGB")
+        if orientation in _TURNS:
+            image = image.transpose(Image.Transpose[_TURNS[orientation]])
         return messages.Pixels(image.width, image.height, image.tobytes())
     except UnidentifiedImageError:
         raise CallerError(_unidentified(data)) from None
     except MemoryError:
         raise CallerError("the picture takes too much memory to unpack") from None
-    except (OSError, ValueError, SyntaxError, EOFError) as error:
+    except (OSError, ValueError, SyntaxError, EOFError, RuntimeError) as error:
         raise CallerError(f"the picture is cut off or damaged: {error}") from None
+
+
+def _orientation(image: PillowImage) -> object:
+    """EXIF's tag. Like a viewer, this minds no fault in the other tags, and takes a picture as it is if none can be read."""
+    try:
+        return image.getexif().get(_ORIENTATION)
+    except (SyntaxError, ValueError, struct.error):
+        return None
+
+
+def _grey_of_8_bits(image: PillowImage) -> PillowImage:
+    """Pillow would clip 16 bits instead of scaling them."""
+    levels = [level >> 8 for level in range(1 << 16)]
+    if (transparent := image.info.pop("transparency", None)) is not None:
+        levels[transparent] = 255
+    return image.convert("I").point(levels, "L")
 
 
 def _check_size(width: int, height: int) -> None:
@@ -64,15 +103,15 @@ def _kept(width: int, height: int) -> tuple[int, int]:
 
 
 def _unidentified(data: bytes) -> str:
-    known = "PNG, JPEG, WebP, GIF or BMP"
-    if other := next((name for mark, name in _OTHER_FORMATS.items() if mark in data[:256]), None):
+    known = "PNG, JPEG, WebP, AVIF, GIF or BMP"
+    if other := next((name for name, beginning in _OTHER_FORMATS.items() if re.match(beginning, data)), None):
         return f"the picture is {other}: convert it to {known}"
     return f"the picture is no {known}, or its beginning is cut off or damaged"
 
 
 def _load() -> Answerer:
     try:
-        import PIL.Image  # noqa: F401, PLC0415  # see `decode`
+        import PIL.Image  # noqa: F401, PLC0415  # some platforms have no wheel
     except ImportError:
         raise ModelRefused("this device cannot read pictures without Pillow: pip install pillow") from None
     return _answer

@@ -4,6 +4,7 @@ import base64
 import re
 import struct
 from dataclasses import replace
+from urllib.parse import quote
 
 import pytest
 
@@ -130,8 +131,23 @@ def test_a_picture_that_cannot_be_had_is_an_error_in_a_question_and_a_note_in_a_
     assert why.encode() in prompt
 
 
-@pytest.mark.parametrize("url", [CAT.rstrip("="), CAT.replace("/", "_"), f"{CAT[:3]}\r\n{CAT[3:]}\n"])
-def test_base64_is_read_in_its_usual_spellings(url):
+@pytest.mark.parametrize(
+    "url",
+    [
+        *(
+            CAT.rstrip("="),
+            CAT.replace("/", "_"),
+            f"{CAT[:3]}\r\n{CAT[3:]}\n",
+            f"\n {URL}",
+            f"data:image/png;base64,{URL}",
+        ),
+        *(f"data:{kind}base64,{CAT}" for kind in ("", ";", "image/png; ", "image/png;name=a b.png;")),
+        f"DATA:image/png;BASE64, {quote(CAT, safe='')}",
+    ],
+)
+@pytest.mark.parametrize("piece_chars", [1, 100])
+def test_base64_is_read_in_its_usual_spellings(url, piece_chars, monkeypatch):
+    monkeypatch.setattr("meshd.api.pictures._PIECE_CHARS", piece_chars)
     assert b"[cat\xfb\xff]" in asked(CHAT, {"messages": [user(linked(url))]}, seeing())[1]
 
 

@@ -1,17 +1,19 @@
 """Picture files as people have them, and as attackers make them."""
 
+import io
+import struct
 from contextlib import suppress
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from PIL import Image
+from PIL import Image, ImageOps, PngImagePlugin
 
 from meshd.errors import CallerError
 from meshd.vision.decoder import KEPT_PIXELS, decode
 from tests.vision.tiny import bomb, noise, saved
 
-KINDS = ["PNG", "JPEG", "WEBP", "GIF", "BMP"]
+KINDS = ["PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP"]
 FILES = {kind: saved(noise(), kind) for kind in KINDS}
 
 
@@ -26,7 +28,7 @@ def test_each_format_is_read_and_a_cut_file_is_named(kind):
         decode(FILES[kind][: len(FILES[kind]) // 2])
 
 
-@pytest.mark.parametrize("kind", ["JPEG", "WEBP", "PNG"])
+@pytest.mark.parametrize("kind", ["JPEG", "WEBP", "PNG", "AVIF"])
 def test_a_photo_is_turned_as_its_exif_says(kind):
     image, exif = Image.new("RGB", (64, 32), "white"), Image.Exif()
     image.paste("black", (0, 16, 32, 32))
@@ -34,6 +36,37 @@ def test_a_photo_is_turned_as_its_exif_says(kind):
     pixels = decode(saved(image, kind, exif=exif))
     assert (pixels.width, pixels.height) == (32, 64)
     assert (pixels.rgb[0], pixels.rgb[-1]) == pytest.approx((0, 255), abs=10)
+
+
+@pytest.mark.parametrize("orientation", range(10))
+def test_every_orientation_is_that_of_pillow(orientation):
+    exif = Image.Exif()
+    exif[0x0112] = orientation
+    file = saved(noise(), exif=exif)
+    assert decode(file).rgb == ImageOps.exif_transpose(Image.open(io.BytesIO(file))).tobytes()
+
+
+def test_a_photo_is_turned_although_another_tag_has_the_wrong_type():
+    tags = struct.pack("<HHI4sHHI4s", 0x0112, 3, 1, b"\6", 0x011A, 2, 3, b"72")  # the resolution as text
+    exif = b"Exif\0\0II*\0\x08\0\0\0\2\0" + tags + bytes(4)
+    assert decode(saved(Image.new("RGB", (64, 32)), "JPEG", exif=exif)).width == 32
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "WEBP", "PNG"])
+@pytest.mark.parametrize("exif", [b"Exif\0\0of no camera", b"Exif\0\0II*\0"])
+def test_unreadable_exif_does_not_spoil_a_picture(kind, exif):
+    assert decode(saved(noise(), kind, exif=exif)) == decode(FILES[kind])
+
+
+def test_megabytes_of_an_editors_history_do_not_spoil_a_picture():
+    history = PngImagePlugin.PngInfo()
+    history.add_itxt("XML:com.adobe.xmp", "<rdf:li/>" * 200_000, zip=True)
+    assert decode(saved(noise(), pnginfo=history)) == decode(FILES["PNG"])
+
+
+@pytest.mark.parametrize(("transparent", "seen"), [(0x8000, 255), (0x80, 128)])
+def test_the_transparent_grey_is_one_of_16_bits(transparent, seen):
+    assert first_pixel(saved(Image.new("I;16", (8, 8), 0x8000), transparency=transparent)) == (seen,) * 3
 
 
 @pytest.mark.parametrize(
@@ -61,10 +94,11 @@ def test_a_photo_of_48_megapixels_is_scaled_down():
         (bomb(), "100000 x 100000 pixels, and at most 64,000,000"),
         (saved(Image.new("L", (3000, 1))), "at most 200 times"),
         (b"\0\0\0\x18ftypheic" + bytes(40), "is HEIC"),
-        (saved(noise(), "TIFF"), "is no PNG"),
+        (saved(noise(), "TIFF"), "is TIFF"),
+        (b"<!DOCTYPE html><svg>", "is a web page"),
         (b"", "is no PNG"),
     ],
-    ids=["bomb", "strip", "heic", "tiff", "empty"],
+    ids=["bomb", "strip", "heic", "tiff", "page", "empty"],
 )
 def test_what_cannot_be_read_is_refused_with_the_cause(data, why):
     with pytest.raises(CallerError, match=why):
