@@ -31,7 +31,7 @@ _MARKS: Final = (  # the characters, their name, their limit, and the bytes that
     (b",", "commas", MAX_COMMAS, 32),
     (b'"', "quotation marks", MAX_QUOTES, 16),
 )
-_ESCAPED_MARK: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
+ESCAPED_MARK: Final = re.compile(rb"\\u00(?:[57][bB]|2[2cC])")
 MAX_FIELDS: Final = 1 << 14  # of one object
 MAX_FRACTIONS: Final = 1 << 14  # numbers that are not whole; writing one again costs as much as twenty token ids
 _MAX_DIGITS: Final = 400  # more than a float has; the time to convert an integer grows with the square of its digits
@@ -41,7 +41,7 @@ _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
 def parsed_bytes(body: bytes) -> int:
     """Estimate the memory that a body takes once it is parsed. Raises CallerError if it holds too many values."""
     total, plain = 2 * len(body), body.replace(b"\0", b"")  # UTF-16 has zeros between the characters
-    escaped = plain.lower() if _ESCAPED_MARK.search(plain) else b""
+    escaped = plain.lower() if ESCAPED_MARK.search(plain) else b""
     for marks, name, most, each in _MARKS:
         count = sum(body.count(mark) + escaped.count(b"\\u%04x" % mark) for mark in marks)
         if count > most:

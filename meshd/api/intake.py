@@ -8,7 +8,9 @@ a time.
 
 from __future__ import annotations
 
+import json
 import math
+import re
 import secrets
 import string
 from collections.abc import AsyncIterator
@@ -19,8 +21,9 @@ from weakref import WeakValueDictionary
 import trio
 
 from meshd.api.budget import Budget
-from meshd.api.fields import Fields, parsed_bytes, read_json
+from meshd.api.fields import ESCAPED_MARK, Fields, parsed_bytes, read_json
 from meshd.api.message import Request
+from meshd.errors import CallerError
 from meshd.vocabulary import MB
 
 ALL_PARSED_BYTES: Final = 256 * MB
@@ -29,8 +32,9 @@ _PAUSE_S_PER_MB: Final = 0.1
 _USUAL_PAUSE_S: Final = 0.05
 _LONGEST_PAUSE_S: Final = 1.0
 _PIECE_BYTES: Final = 256 * 1024  # looked at in under a millisecond
-_ESCAPE_BYTES: Final = 6  # of the longest escape in JSON, which may reach into a piece from the one before it
-_BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_".encode()
+_BASE64: Final = f"{string.ascii_letters}{string.digits}+/=-_\\".encode()  # JSON may escape its line breaks, / and +
+_AFTER_ESCAPES: Final = re.compile(rb"[^\\]{6}")  # no escape reaches beyond so many other characters
+_EDGE_BYTES: Final = 128  # at each end of a piece, in which such a place is looked for
 
 
 class Intake:
@@ -73,7 +77,10 @@ async def read_body(body: bytes) -> Fields:
     if not runs:
         return fields
     for run in runs:
-        texts.append(str(run, "ascii"))
+        try:
+            texts.append(json.loads(b'"%b"' % bytes(run)))
+        except json.JSONDecodeError as error:
+            raise CallerError(f"the body is not JSON: {error.msg} in a long string") from None
         await trio.lowlevel.checkpoint()
 
     def restored(value: Any) -> Any:
@@ -97,9 +104,12 @@ async def _without_base64(body: bytes, word: bytes) -> tuple[bytes, list[memoryv
     rest, runs, view = [], list[memoryview](), memoryview(body)
     for at in range(0, len(body), _PIECE_BYTES):
         piece = body[at : at + _PIECE_BYTES]
-        if len(piece) == _PIECE_BYTES and not piece.translate(None, _BASE64):
-            piece = b"%b%b%08d" % (piece[:_ESCAPE_BYTES], word, len(runs))
-            runs.append(view[at + _ESCAPE_BYTES : at + _PIECE_BYTES])
+        if len(piece) == _PIECE_BYTES and not piece.translate(None, _BASE64) and not ESCAPED_MARK.search(piece):
+            first = _AFTER_ESCAPES.search(piece, 0, _EDGE_BYTES)
+            last = _AFTER_ESCAPES.search(piece, _PIECE_BYTES - _EDGE_BYTES)
+            if first and last:
+                piece = b"%b%b%08d%b" % (piece[: first.end()], word, len(runs), piece[last.end() :])
+                runs.append(view[at + first.end() : at + last.end()])
         rest.append(piece)
         await trio.lowlevel.checkpoint()
     return b"".join(rest), runs

@@ -1,7 +1,9 @@
 """A body below the size limit cannot hold up the event loop, or take memory without a bound."""
 
+import base64
 import json
 from contextlib import AsyncExitStack
+from random import Random
 
 import pytest
 import trio
@@ -41,14 +43,39 @@ def test_what_people_really_send_is_read():
     assert read_json(json.dumps(document).encode()).document == document
 
 
+@pytest.fixture
+def parsed(monkeypatch):
+    """The size of each text that the parser gets."""
+    sizes = []
+    monkeypatch.setattr(
+        json, "loads", lambda text, loads=json.loads, **how: sizes.append(len(text)) or loads(text, **how)
+    )
+    return sizes
+
+
 @pytest.mark.parametrize("shift", range(-7, 2))
-def test_the_base64_of_photos_reads_the_same_and_does_not_pass_the_parser(shift, monkeypatch):
-    parsed, photo = [], "QUJD+/09" * 200_000
-    monkeypatch.setattr(json, "loads", lambda text, loads=json.loads, **how: parsed.append(text) or loads(text, **how))
+def test_the_base64_of_photos_reads_the_same_and_passes_the_parser_in_pieces(shift, parsed):
+    photo = "QUJD+/09" * 200_000
     document = {"a": "x" * ((256 << 10) - 7 + shift) + "é" + photo, "b": [{photo: f"data:,{photo}\n{photo}"}, 1.5]}
     body = json.dumps(document).encode()
     assert trio.run(read_body, body).document == document
-    assert len(parsed[0]) < len(body) / 4
+    assert max(parsed) < len(body) / 4
+
+
+@pytest.mark.parametrize(
+    ("plain", "escaped"), [("/", "/"), ("/", "\\/"), ("+", "\\u002B")], ids=["lines", "PHP", ".NET"]
+)
+def test_escapes_in_base64_do_not_make_the_parser_read_it_at_once(plain, escaped, parsed):
+    document = {"images": [base64.encodebytes(Random(0).randbytes(3 << 20)).decode()]}
+    body = json.dumps(document).replace(plain, escaped).encode()
+    assert trio.run(read_body, body).document == document
+    assert max(parsed) < len(body) / 4
+
+
+@pytest.mark.parametrize(("text", "why"), [(b"\\x", "not JSON"), (b"\\u005B", "opening brackets")])
+def test_what_only_looks_like_base64_is_checked(text, why):
+    with pytest.raises(CallerError, match=why):
+        trio.run(read_body, b'{"a": "%b"}' % (b"A" * (300 << 10) + (text + b"ABCDEFGH") * 70_000 + b"A" * (300 << 10)))
 
 
 def test_a_long_word_outside_a_string_is_no_json():
