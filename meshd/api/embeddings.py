@@ -147,11 +147,12 @@ class EmbeddingRoutes:
         param = "texts" if bare else "documents"
         if not fields.given("query"):
             raise CallerError("query is required: the text that the documents are ranked for", param="query")
-        documents = _documents(fields.get(param), param)
+        documents = _documents(fields, param)
         most = fields.integer("top_n", fields.integer("top_k", 0, 0, 1 << 31), 0, 1 << 31) or len(documents)
         repeats = fields.flag("return_text" if bare else "return_documents")
+        query = fields.object("query").text("text") if isinstance(fields.get("query"), dict) else fields.text("query")
         squashes = embedder.sigmoid and not fields.flag("raw_scores")
-        texts = _Texts(documents, param, fields.flag("truncate", default=True), own.spec.context, fields.text("query"))
+        texts = _Texts(documents, param, fields.flag("truncate", default=True), own.spec.context, query)
         async with self._computed(texts, own, node, request) as done:
             scores = [struct.unpack("<f", result)[0] for result in done.results]
         best = sorted(range(len(scores)), key=lambda index: -scores[index])[:most]
@@ -161,10 +162,10 @@ class EmbeddingRoutes:
                 {"index": at, "score": score, **({"text": documents[at]} if repeats else {})} for at, score in ranked
             ]
             return Response(200, dump_json(rows), _JSON)
-        results = [
-            {"index": at, "relevance_score": score, **({"document": {"text": documents[at]}} if repeats else {})}
-            for at, score in ranked
-        ]
+        results: list[dict[str, Any]] = [{"index": at, "relevance_score": score} for at, score in ranked]
+        for result in results if repeats else ():
+            given = fields.get(param)[result["index"]]
+            result["document"] = {"text": documents[result["index"]], **(given if isinstance(given, dict) else {})}
         head = {"id": request.request_id, "object": "list", "model": own.spec.name}
         return json_response(head | {"results": results, "usage": _usage(done)})
 
@@ -200,6 +201,7 @@ class EmbeddingRoutes:
 
 _TEXTS_AT_ONCE: Final = 128  # the tokenizer is serial, and a question must get its turn
 _CHARS_AT_ONCE: Final = 128 << 10
+_MOST_RANK_FIELDS: Final = 16
 _TRIED_INPUTS, _TRIED_IDS = 16, 64
 _FEWEST_IDS, _FEWEST_LOST, _LOST_SHARE = 6, 3, 0.02  # OpenAI's ids lose 40 % in BERT's vocabulary, 4 % in XLM-R's
 
@@ -220,11 +222,24 @@ def _inputs(fields: Fields) -> Sequence[Any]:
     raise CallerError(f"input must be a text, a list of texts, or token ids, not {shown(given)}", param="input")
 
 
-def _documents(given: object, param: str) -> list[str]:
+def _documents(fields: Fields, param: str) -> list[str]:
+    """The text of each document. That of an object is its ``text``, or else the fields that Cohere's ``rank_fields`` names."""
+    given, names = fields.get(param), dict.fromkeys(fields.strings("rank_fields", _MOST_RANK_FIELDS) or ["text"])
     if not isinstance(given, list) or not given:
         raise CallerError(f"{param} must be a list of at least one text, not {shown(given)}", param=param)
-    texts = [item.get("text") if isinstance(item, dict) else item for item in given]
-    return [checked_text(text, f"{param}[{at}]") for at, text in enumerate(texts)]
+
+    def text_of(item: object, place: str) -> str:
+        if not isinstance(item, dict):
+            return checked_text(item, place)
+        found = [checked_text(item[name], f"{place}.{name}") for name in names if item.get(name) is not None]
+        if not found:
+            raise CallerError(
+                f"{place} has no field {' or '.join(map(shown, names))}: rank_fields names the fields that are read",
+                param=place,
+            )
+        return "\n".join(found)
+
+    return [text_of(item, f"{param}[{at}]") for at, item in enumerate(given)]
 
 
 def _ollama_limit(fields: Fields, own: EntryModel) -> int:

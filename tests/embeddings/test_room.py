@@ -126,6 +126,18 @@ def test_reranking_in_each_shape(url, models):
     assert bare == [{"index": at, "score": pytest.approx(logits[at], abs=0.005)} for at in order]
 
 
+def test_objects_are_ranked_by_the_named_fields_and_come_back_whole(url):
+    def ranked(query, documents, **more):
+        return post(url, "/v1/rerank", query=query, documents=documents, return_documents=True, **more).json()[
+            "results"
+        ]
+
+    (plain,) = ranked("river", ["the\nfox"])
+    given = {"id": 7, "body": "fox", "title": "the"}
+    (named,) = ranked({"text": "river"}, [given], rank_fields=["title", "summary", "body"])
+    assert named == plain | {"document": {"text": "the\nfox", **given}}
+
+
 @pytest.mark.parametrize(
     ("path", "body", "words"),
     [
@@ -143,6 +155,7 @@ def test_reranking_in_each_shape(url, models):
         ("/v1/embeddings", {"input": "a", "model": "ranks"}, "it is a reranker"),
         ("/v1/rerank", {"documents": ["a"]}, "query is required"),
         ("/v1/rerank", {"query": "a", "documents": [None]}, "documents[0]"),
+        ("/v1/rerank", {"query": "a", "documents": [{"body": "a"}]}, "rank_fields names"),
         ("/v1/rerank", {"query": "a", "documents": ["a"], "model": "vectors"}, "does not support reranking"),
         ("/v1/rerank", {"query": "a", "documents": [LONG], "truncate": False}, "context length"),
         ("/chain", {"tokens": [1], "model": "vectors"}, "it is an embedding model"),
