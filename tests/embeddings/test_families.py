@@ -58,6 +58,15 @@ def encoded(text, second=None, length=LENGTH):
     return tokenizer.encode(text, second)
 
 
+def unit(rows):
+    return rows / np.linalg.norm(rows, axis=1, keepdims=True)
+
+
+def last_rows(model):
+    with torch.no_grad():
+        return [model(torch.tensor([encoded(text).ids])).last_hidden_state[0].numpy() for text in tiny.TEXTS]
+
+
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_vectors_are_those_of_transformers(kind, tmp_path):
     model, mode = saved(kind, tmp_path / "model"), "lasttoken" if "qwen" in kind else "mean"
@@ -88,10 +97,40 @@ def test_dense_layers_and_normalisation_follow_the_pooling(tmp_path):
     tiny.pipeline(tmp_path / "model", ("Pooling", {"pooling_mode_cls_token": True}), dense, tiny.NORMALIZE)
     weight, bias = rng.normal(0, 0.2, (8, 32)).astype(np.float32), rng.normal(0, 0.2, 8).astype(np.float32)
     save_file({"linear.weight": weight, "linear.bias": bias}, tmp_path / "model/2_Dense/model.safetensors")
-    with torch.no_grad():
-        first = np.array(
-            [model(torch.tensor([encoded(text).ids])).last_hidden_state[0, 0].numpy() for text in tiny.TEXTS]
-        )
-    theirs = np.tanh(first @ weight.T + bias)
-    theirs /= np.linalg.norm(theirs, axis=1, keepdims=True)
+    theirs = unit(np.tanh(np.array([rows[0] for rows in last_rows(model)]) @ weight.T + bias))
+    assert distance(computed(pulled(tmp_path / "model", tmp_path), tiny.TEXTS), theirs) < 0.01
+
+
+def test_all_kinds_of_pooling_are_joined_in_the_order_of_their_flags(tmp_path):
+    flags = ["lasttoken", "mean_tokens", "weightedmean_tokens", "max_tokens", "mean_sqrt_len_tokens", "cls_token"]
+    model = saved("bert", tmp_path / "model")
+    tiny.pipeline(tmp_path / "model", ("Pooling", {f"pooling_mode_{flag}": True for flag in flags}))
+    for ours, rows in zip(computed(pulled(tmp_path / "model", tmp_path), tiny.TEXTS), last_rows(model), strict=True):
+        places = np.arange(1, len(rows) + 1)
+        means = rows.mean(0), rows.sum(0) / len(rows) ** 0.5, places @ rows / places.sum()
+        assert distance(ours.reshape(6, -1), np.array([rows[0], rows.max(0), *means, rows[-1]])) < 0.01
+
+
+def test_modules_may_follow_a_normalisation(tmp_path):
+    model, rng = saved("bert", tmp_path / "model"), np.random.default_rng(0)
+    dense = "Dense", {"out_features": 8, "activation_function": "torch.nn.modules.linear.Identity"}
+    modules = tiny.MEAN, tiny.NORMALIZE, ("Dropout", {"dropout": 0.2}), dense, ("LayerNorm", {"dimension": 8})
+    tiny.pipeline(tmp_path / "model", *modules)
+    weight, (bias, scale, shift) = rng.normal(0, 1, (8, 32)).astype("f4"), rng.normal(0, 1, (3, 8)).astype("f4")
+    save_file({"linear.weight": weight, "linear.bias": bias}, tmp_path / "model/4_Dense/model.safetensors")
+    save_file({"norm.weight": scale, "norm.bias": shift}, tmp_path / "model/5_LayerNorm/model.safetensors")
+    rows = unit(np.array([each.mean(0) for each in last_rows(model)])) @ weight.T + bias
+    theirs = (rows - rows.mean(1, keepdims=True)) / rows.std(1, keepdims=True) * scale + shift
+    assert distance(computed(pulled(tmp_path / "model", tmp_path), tiny.TEXTS), theirs) < 0.01
+
+
+def test_mpnet_gets_the_exact_gelu(tmp_path):
+    model = saved("mpnet", tmp_path / "model")
+    with torch.no_grad():  # at -4, the approximation with tanh is nearly half too small
+        for layer in model.encoder.layer:
+            layer.intermediate.dense.weight.zero_()
+            layer.intermediate.dense.bias.fill_(-4.0)
+            layer.output.dense.weight.mul_(5000.0)
+    model.save_pretrained(tmp_path / "model")
+    theirs = np.array([each.mean(0) for each in last_rows(model)])
     assert distance(computed(pulled(tmp_path / "model", tmp_path), tiny.TEXTS), theirs) < 0.01

@@ -105,6 +105,13 @@ def test_a_default_prompt_goes_before_every_text(folder, tmp_path):
     assert ids_in(inputs_of(pulled(folder, tmp_path), ["river"])) == [tiny.tokenizer().encode("the river").ids]
 
 
+def test_a_folder_that_was_saved_with_fewer_dimensions_gives_those(folder, tmp_path):
+    whole = computed(pulled(folder, tmp_path), tiny.TEXTS)[:, :8]
+    tiny.write(folder / "config_sentence_transformers.json", {"truncate_dim": 8})
+    short = computed(pulled(folder, tmp_path), tiny.TEXTS)
+    assert distance(short, whole / np.linalg.norm(whole, axis=1, keepdims=True)) < 1e-5
+
+
 def test_a_reranker_whose_gguf_lacks_the_classifier_is_refused(tmp_path):
     with pytest.raises(ModelRefused, match="without its classifier"):
         pulled(tiny.bert_gguf(tmp_path / "file.gguf", pooling=4), tmp_path)
@@ -118,7 +125,9 @@ def test_a_reranker_whose_gguf_lacks_the_classifier_is_refused(tmp_path):
         ("config.json", {"hidden_act": "relu"}, "hidden_act = 'relu'"),
         ("config.json", {"auto_map": {"AutoModel": "own.Model"}}, "code"),
         ("config.json", {"num_hidden_layers": 3}, "encoder.layer.2"),
-        ("1_Pooling/config.json", {"pooling_mode_max_tokens": True}, "max_tokens"),
+        ("1_Pooling/config.json", {"pooling_mode": "median"}, "'median'"),
+        ("modules.json", [{"path": "1_Dense", "type": "pylate.models.Dense.Dense"}], "'Dense'"),
+        ("modules.json", [{"path": "lost", "type": "Pooling"}], "lost/config.json is missing"),
         ("modules.json", [{"path": "1_CNN", "type": "sentence_transformers.models.CNN"}], "'CNN'"),
         ("modules.json", [{"path": "../tiny", "type": "Pooling"}], "modules.json"),
         ("modules.json", [7], "modules.json"),

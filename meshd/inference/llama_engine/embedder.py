@@ -1,7 +1,7 @@
 """An embedder on llama.cpp: implements `worker.pooling_loop.Embedder`.
 
-The library computes the layers and pools their rows. The head is a few small products, which numpy computes: the library has no
-dense layers for BERT, and no way to ask for the row before its own head, which a probe compares.
+The library computes the layers. numpy pools their rows and computes the head, which is a few small products: the library has only
+three kinds of pooling, no dense layers for BERT, and no way to ask for the row before its own head, which a probe compares.
 
 Short inputs of one call share a pass of an encoder. Other calls never join it, so a repeated call gives the same bits.
 Single-threaded. Errors: ModelRefused, BadTensor, ContextLengthExceeded, EngineFailed.
@@ -33,7 +33,7 @@ from meshd.inference.llama_engine.weights import loading_warnings
 from meshd.inference.pooling import TokenInput, probe_inputs
 from meshd.inference.worker import messages
 from meshd.kv_budget import tokens_held
-from meshd.models.gguf.embedder import ENCODERS, POOLING_TYPES, EmbedderSpec, HeadStep
+from meshd.models.gguf.embedder import ENCODERS, EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.writer import Part
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter
@@ -43,11 +43,20 @@ _PACKED_TOKENS: Final = 256  # the library pads a pass's keys to a multiple of t
 _MOST_PACKED: Final = 32
 _TIMED_TOKENS: Final = 64
 _FLOAT_NOISE, _QUANTISED_NOISE = 0.012, 0.06  # how far two honest devices may differ; a probe allows 2.5 times that
+_MODULE_EPSILON: Final = 1e-5  # of a layer norm behind the pooling; a classifier has that of its model
 _RELATIVE_BIAS: Final = "attn_rel_b.weight"
 _OUTSIDE: Final = ("cls.", "dense_", _RELATIVE_BIAS)  # tensors that the library does not get
 _FLOATS: Final = ctypes.POINTER(ctypes.c_float)
 _erf: Final = np.vectorize(math.erf, otypes=[np.float32])
 
+_POOLINGS: Final[Mapping[PoolingMode, Callable[[Array], Array]]] = {
+    "cls": lambda rows: rows[0],
+    "last": lambda rows: rows[-1],
+    "max": lambda rows: rows.max(axis=0),
+    "mean": lambda rows: rows.mean(axis=0),
+    "mean_sqrt_len": lambda rows: rows.sum(axis=0) / math.sqrt(len(rows)),
+    "weighted_mean": lambda rows: np.average(rows, axis=0, weights=np.arange(1, len(rows) + 1)),
+}
 _ACTIVATIONS: Final[Mapping[HeadStep, Callable[[Array], Array]]] = {
     "linear": lambda x: x,
     "tanh": np.tanh,
@@ -77,7 +86,7 @@ class LlamaEmbedder:
         name = whole.metadata["general.architecture"][1]
         own = {key.removeprefix(f"{name}."): value for key, (_, value) in whole.metadata.items()}
         self._outside = {key: _values(part) for key, part in parts.items() if key.startswith(_OUTSIDE)}
-        self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5)
+        self._epsilon = own.get("attention.layer_norm_epsilon", 1e-5) if spec.task == "rerank" else _MODULE_EPSILON
         types = parts.get("token_types.weight")
         metadata = {**whole.metadata, "tokenizer.ggml.token_type_count": ("UINT32", _rows_of(types))}
         if "dense_2.weight" in parts:  # the width after it
@@ -93,7 +102,7 @@ class LlamaEmbedder:
             self._bias = RelativeBias(table, self._model.width // table.shape[1], self._stored.num_layers)
         self._in_pieces = name not in ENCODERS and own.get("attention.causal", True) and spec.pooling == "last"
         self._most_packed = _MOST_PACKED if name in ENCODERS and self._bias is None else 1
-        self._context: _PoolingContext | None = None
+        self._context: _Context | None = None
 
     def loaded(self) -> messages.Loaded:
         """Try one input, and report what is loaded."""
@@ -146,7 +155,8 @@ class LlamaEmbedder:
         if (longest := max(map(len, texts))) > self._longest:
             raise ContextLengthExceeded(f"an input has {longest} tokens, and this replica holds {self._longest}")
         rows = self._pairs.rows(ids, inputs[:count]) if self._pairs else None
-        pooled = self._context_for(len(ids)).run([text.tolist() for text in texts], rows, self._threads, self._width)
+        last = self._context_for(len(ids)).run([text.tolist() for text in texts], rows, self._threads, self._width)
+        pooled = [np.concatenate([_POOLINGS[mode](own) for mode in self._spec.pooling_modes]) for own in last]
         results = [np.pad(row, (0, hidden))[:hidden] if probing else self._head(row) for row in pooled]
         if not np.isfinite(results).all():
             raise EngineFailed(f"the model's result for an input of {longest} tokens is not finite")
@@ -154,23 +164,26 @@ class LlamaEmbedder:
 
     def _head(self, row: Array) -> Array:
         for name, step in self._spec.head:
+            if step == "unit":
+                row = _unit(row)
+                continue
             weight, bias = self._outside[f"{name}.weight"], self._outside.get(f"{name}.bias", 0.0)
             if step == "norm":
                 row = (row - row.mean()) / np.sqrt(row.var() + self._epsilon) * weight + bias
             else:  # einsum starts no threads beside the library's
                 row = _ACTIVATIONS[step](np.einsum("ij,j", np.atleast_2d(weight), row) + bias)
-        row = row[: self._spec.dimensions]  # of several labels, the first is the score
+        row = row[: self._spec.dimensions]  # a shortened vector, or the first of several labels
         if len(row) != self._spec.dimensions:
             raise ModelRefused(f"the model gives {len(row)} values, and its description says {self._spec.dimensions}")
-        return row / max(np.linalg.norm(row), 1e-12) if self._spec.normalize else row
+        return _unit(row) if self._spec.normalize else row
 
-    def _context_for(self, tokens: int) -> _PoolingContext:
+    def _context_for(self, tokens: int) -> _Context:
         if self._context is None or self._context.tokens < tokens:
             self._close_context()
             size = max(_USUAL_TOKENS, min(1 << (tokens - 1).bit_length(), self._longest))
             size += -size % _MOST_PACKED  # the library aborts unless its sequences divide the size
             at_once = _USUAL_TOKENS if self._in_pieces else size
-            self._context = _PoolingContext(self._model, self._spec, size, at_once, self._most_packed, bias=self._bias)
+            self._context = _Context(self._model, size, at_once, self._most_packed, bias=self._bias)
         return self._context
 
     def _close_context(self) -> None:
@@ -190,17 +203,15 @@ def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder:
     embedder.close()
 
 
-class _PoolingContext:
+class _Context:
     """A context of the library for ``sequences`` of up to ``tokens`` together, which it reads ``at_once`` at a time."""
 
-    def __init__(
-        self, model: Model, spec: EmbedderSpec, tokens: int, at_once: int, sequences: int, *, bias: RelativeBias | None
-    ) -> None:
+    def __init__(self, model: Model, tokens: int, at_once: int, sequences: int, *, bias: RelativeBias | None) -> None:
         self.tokens, self._at_once, self._bias = tokens, at_once, bias
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = tokens, at_once, at_once
         options.n_seq_max, options.kv_unified = sequences, True
-        options.embeddings, options.pooling_type = True, POOLING_TYPES[spec.pooling]
+        options.embeddings, options.pooling_type = True, lib.LLAMA_POOLING_TYPE_NONE
         if bias is not None or model.gpu_model.startswith("llvmpipe"):  # see `library.flash_attention`
             options.flash_attn_type = 0
         if bias is not None:  # keep a reference to the callback: the library holds only its address
@@ -212,7 +223,10 @@ class _PoolingContext:
         self._batch = lib.llama_batch_ext_init(self._handle)
 
     def run(self, texts: Sequence[Sequence[int]], rows: Array | None, threads: int, width: int) -> list[Array]:
-        """The pooled row of each text. ``rows`` stand in for the entries of all their ids in the token table."""
+        """The last layer's rows of each text, valid until the next call. A text that is read in pieces gets those of the last.
+
+        ``rows`` stand in for the entries of all their ids in the token table.
+        """
         lib.llama_set_n_threads(self._handle, threads, threads)
         if self._memory:
             lib.llama_memory_clear(self._memory, False)
@@ -221,12 +235,12 @@ class _PoolingContext:
             self._bias.begin(len(tokens))
         for start in range(0, len(tokens), self._at_once):
             self._process(tokens[start : start + self._at_once], None if rows is None else rows[start:])
-        pooled = [lib.llama_get_embeddings_seq(self._handle, sequence) for sequence in range(len(texts))]
-        if not all(pooled):
-            raise EngineFailed("llama.cpp did not pool the rows of this model")
+        if not (last := lib.llama_get_embeddings(self._handle)):
+            raise EngineFailed("llama.cpp did not give the rows of this model")
         if self._bias is not None:
             self._bias.finish()
-        return [np.ctypeslib.as_array(row, (width,)).copy() for row in pooled]
+        count = (len(tokens) - 1) % self._at_once + 1
+        return np.split(np.ctypeslib.as_array(last, (count, width)), list(accumulate(map(len, texts[:-1]))))
 
     def _process(self, tokens: Sequence[tuple[int, int, int]], rows: Array | None) -> None:
         batch = self._batch
@@ -261,6 +275,10 @@ class _TypedTable:
         for each, end in zip(inputs, accumulate(each.tokens for each in inputs), strict=True):
             rows[end - each.tokens + (each.second or each.tokens) : end] += self._difference
         return rows
+
+
+def _unit(row: Array) -> Array:
+    return row / max(float(np.linalg.norm(row)), 1e-12)
 
 
 def _rows_of(types: Part | None) -> int:

@@ -21,12 +21,12 @@ from meshd.models.gguf.tokenizer import PRE_TOKENIZERS
 EMBEDDER_SECTION: Final = "embedder"
 
 EmbedderTask = Literal["embedding", "rerank"]
-PoolingMode = Literal["mean", "cls", "last"]
-HeadStep = Literal["linear", "tanh", "gelu", "silu", "relu", "norm", "softmax"]
-"""``norm`` is a layer norm. The others are a linear layer, followed by the activation of that name."""
+PoolingMode = Literal["mean", "cls", "last", "max", "mean_sqrt_len", "weighted_mean"]
+HeadStep = Literal["linear", "tanh", "gelu", "silu", "relu", "norm", "softmax", "unit"]
+"""``norm`` is a layer norm, and ``unit`` scales to the length 1. The others are a linear layer, followed by that activation."""
 
 POOLING_TYPES: Final[Mapping[PoolingMode, int]] = {"mean": 1, "cls": 2, "last": 3}
-"""llama.cpp's numbers."""
+"""llama.cpp's numbers for the modes that a GGUF can name."""
 _RANK: Final = 4
 
 ENCODERS: Final = frozenset(
@@ -43,10 +43,11 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
 
     A text becomes ``before``, its own ids, ``after``. A pair has ``between`` between its texts, unless a ``template`` with
     ``{query}`` and ``{document}`` frames them. The last layer's rows are pooled into one, which goes through the ``head``.
+    The results of several modes of pooling are joined.
     """
 
     task: EmbedderTask
-    pooling: PoolingMode
+    pooling: PoolingMode | Annotated[tuple[PoolingMode, ...], Meta(min_length=2, max_length=6)]
     dimensions: Annotated[int, Meta(ge=1, le=1 << 16)]  # of the result; 1 for a score
     context: Annotated[int, Meta(ge=8)]  # the most tokens of an input, with those around it
     head: tuple[tuple[str, HeadStep], ...] = ()  # each step with the name of its tensors, without ``.weight``
@@ -59,6 +60,10 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
     template: str = ""
     prompt: str = ""  # goes before every text
     lowercase: bool = False
+
+    @property
+    def pooling_modes(self) -> tuple[PoolingMode, ...]:
+        return (self.pooling,) if isinstance(self.pooling, str) else self.pooling
 
 
 def is_embedder(metadata: Mapping[str, Any]) -> bool:

@@ -370,14 +370,11 @@ def plan_embedder(files: CheckpointFiles, mixture: str, scratch: Path) -> Conver
     if is_classifier(config) and plan.spec.task != "rerank":
         raise ModelRefused(f"meshd cannot convert a classifier of type {kind!r}: pull a GGUF of it")
     tokenizer = read_tokenizer(files)
-    spec, dense = read_pipeline(files, plan.spec, tokenizer)
-    width = plan.width
-    for folder, (name, _) in zip(dense, spec.head, strict=False):
-        plan.sources = {tensor.name: tensor for tensor in files.tensors(folder)}
-        rows = count_in(files.json(f"{folder}/config.json"), "out_features")
-        plan.module(name, "linear", rows, width)
-        width = rows
-    plan.set({"pooling_type": POOLING_TYPES[spec.pooling]})
+    spec, head = read_pipeline(files, plan.spec, tokenizer)
+    for module in head:
+        plan.sources = {tensor.name: tensor for tensor in files.tensors(module.folder)}
+        plan.module(module.name, module.source, *module.shape)
+    plan.set({"pooling_type": POOLING_TYPES.get(spec.pooling_modes[0], POOLING_TYPES["mean"])})  # it marks an embedder
     model = gguf_of(plan.keys | general_keys(plan.architecture, plan.mixture), plan.made)
     checked = embedder_untrusted(msgspec.to_builtins(spec))
     return Conversion(model, tuple(plan.parts), checked, json.loads(tokenizer.to_str()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -23,13 +23,17 @@ from meshd.models.gguf.embedder import EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.tokenizer import Json
 from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import read_file_header, read_headers
+from meshd.models.quantize.conversion import count_in
 from meshd.models.tokenizer_json import TOKENIZER_FILE, read_json
 
 _MODULES_FILE: Final = "modules.json"
 _FOLDER: Final = re.compile(r"\w[\w.-]*", re.ASCII)
-_POOLING: Final[Mapping[str, PoolingMode]] = {
-    **dict.fromkeys(("mean", "mean_tokens"), "mean"),
+_POOLING: Final[Mapping[str, PoolingMode]] = {  # older versions' flags too, in the order in which they join the results
     **dict.fromkeys(("cls", "cls_token"), "cls"),
+    **dict.fromkeys(("max", "max_tokens"), "max"),
+    **dict.fromkeys(("mean", "mean_tokens"), "mean"),
+    "mean_sqrt_len_tokens": "mean_sqrt_len",
+    **dict.fromkeys(("weightedmean", "weightedmean_tokens"), "weighted_mean"),
     "lasttoken": "last",
 }
 _ACTIVATIONS: Final[Mapping[str, HeadStep]] = {
@@ -84,6 +88,16 @@ class CheckpointFiles:
         raise ModelRefused(f"{_MODULES_FILE} is not a list of modules, each with a type and a folder beside it")
 
 
+@dataclass(frozen=True, slots=True)
+class HeadModule:
+    """The weights of a step of the head: their ``name`` in the GGUF, and their ``source`` in the module's ``folder``."""
+
+    name: str
+    folder: str
+    source: str
+    shape: tuple[int, ...]
+
+
 def is_classifier(config: Mapping[str, Any]) -> bool:
     """True for a checkpoint that ends in a classifier of whole texts."""
     return "ForSequenceClassification" in str(config.get("architectures"))
@@ -111,8 +125,10 @@ def read_tokenizer(files: CheckpointFiles) -> Any:
     return tokenizer
 
 
-def read_pipeline(files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any) -> tuple[EmbedderSpec, list[str]]:
-    """Complete ``layers``, which is what the checkpoint alone says. Also returns the folders of the head's dense layers."""
+def read_pipeline(
+    files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any
+) -> tuple[EmbedderSpec, list[HeadModule]]:
+    """Complete ``layers``, which is what the checkpoint alone says. Also returns the weights that the modules add."""
     own, general = files.json("sentence_bert_config.json"), files.json("config_sentence_transformers.json")
     length = own.get("max_seq_length") or files.json("tokenizer_config.json").get("model_max_length")
     prompts, chosen = general.get("prompts"), general.get("default_prompt_name")
@@ -123,24 +139,53 @@ def read_pipeline(files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any) 
         prompt=str(prompts.get(str(chosen)) or "") if isinstance(prompts, dict) else "",
         **_special_ids(tokenizer, layers),
     )
+    modules = [each for each in files.modules() if each != ("Transformer", "") and each[0] != "Dropout"]
     if spec.task == "rerank":
-        spec = structs.replace(spec, sigmoid=_has_sigmoid(files.json("config.json"), general))
-    dense: list[str] = []
-    for kind, folder in files.modules():
-        config = files.json(f"{folder}/config.json") if kind in ("Pooling", "Dense") else {}
-        if kind == "Transformer" and not folder:
-            continue
-        if spec.task == "rerank" or spec.normalize or kind not in ("Pooling", "Dense", "Normalize"):
-            raise ModelRefused(f"{_MODULES_FILE} has a module {kind[:40]!r}, which meshd does not compute there")
-        if kind == "Pooling":
-            spec = structs.replace(spec, pooling=_pooling(config, folder, spec))
-        elif kind == "Dense":
-            dense.append(folder)
-            step = f"dense_{len(dense) + 1}", _activation(config, folder)
-            spec = structs.replace(spec, head=(*spec.head, step), dimensions=config.get("out_features"))
+        if modules:
+            raise _not_computed(modules[0][0])
+        return structs.replace(spec, sigmoid=_has_sigmoid(files.json("config.json"), general)), []
+    spec, weights = _with_modules(spec, files, modules) if modules else (spec, [])
+    if general.get("truncate_dim") is not None:
+        spec = structs.replace(spec, dimensions=min(spec.dimensions, count_in(general, "truncate_dim")))
+    return spec, weights
+
+
+def _with_modules(
+    spec: EmbedderSpec, files: CheckpointFiles, modules: Sequence[tuple[str, str]]
+) -> tuple[EmbedderSpec, list[HeadModule]]:
+    """Add the modules behind the transformer: its pooling, and then the steps of the head."""
+    (first, folder), *rest = modules
+    if first != "Pooling":  # as in ColBERT, which has a vector for each token
+        raise _not_computed(first)
+    modes = _pooling_modes(files, folder, spec)
+    width, head, weights = spec.dimensions * len(modes), list[tuple[str, HeadStep]](), list[HeadModule]()
+    normalize = bool(rest) and rest[-1][0] == "Normalize"
+    for kind, folder in rest[:-1] if normalize else rest:
+        name = f"dense_{len(weights) + 2}"
+        if kind == "Dense":
+            config = _module_config(files, folder)
+            head.append((name, _activation(config, folder)))
+            weights.append(HeadModule(name, folder, "linear", (count_in(config, "out_features"), width)))
+            width = weights[-1].shape[0]
+        elif kind == "LayerNorm":
+            head.append((name, "norm"))
+            weights.append(HeadModule(name, folder, "norm", (width,)))
+        elif kind == "Normalize":
+            head.append(("", "unit"))
         else:
-            spec = structs.replace(spec, normalize=True)
-    return spec, dense
+            raise _not_computed(kind)
+    pooling = modes if len(modes) > 1 else modes[0]
+    return structs.replace(spec, pooling=pooling, head=tuple(head), dimensions=width, normalize=normalize), weights
+
+
+def _not_computed(kind: str) -> ModelRefused:
+    return ModelRefused(f"{_MODULES_FILE} has a module {kind[:40]!r}, which meshd does not compute there")
+
+
+def _module_config(files: CheckpointFiles, folder: str) -> Json:
+    if config := files.json(f"{folder}/config.json"):
+        return config
+    raise ModelRefused(f"{_MODULES_FILE} lists {folder}, but {folder}/config.json is missing: copy the subfolders too")
 
 
 def _special_ids(tokenizer: Any, layers: EmbedderSpec) -> dict[str, Any]:
@@ -158,17 +203,15 @@ def _special_ids(tokenizer: Any, layers: EmbedderSpec) -> dict[str, Any]:
     }
 
 
-def _pooling(config: Json, folder: str, spec: EmbedderSpec) -> PoolingMode:
-    flags = [key.removeprefix("pooling_mode_") for key in config if key.startswith("pooling_mode_") and config[key]]
-    modes = config.get("pooling_mode") or flags
-    mode = "+".join(map(str, modes)) if isinstance(modes, list) else str(modes)
-    if mode not in _POOLING:
-        raise ModelRefused(
-            f"{folder}/config.json pools by {mode[:80]!r}; meshd has the mean, the first and the last token"
-        )
+def _pooling_modes(files: CheckpointFiles, folder: str, spec: EmbedderSpec) -> tuple[PoolingMode, ...]:
+    config = _module_config(files, folder)
+    said = config.get("pooling_mode") or [name for name in _POOLING if config.get(f"pooling_mode_{name}")] or "mean"
+    names = list(map(str, said if isinstance(said, list) else [said]))
+    if unknown := [name for name in names if name not in _POOLING]:
+        raise ModelRefused(f"{folder}/config.json pools by {unknown[0][:80]!r}, which meshd does not know")
     if spec.prompt and config.get("include_prompt") is False:
         raise ModelRefused(f"{folder}/config.json leaves the prompt out of the pooling, which meshd does not do")
-    return _POOLING[mode]
+    return tuple(_POOLING[name] for name in names)
 
 
 def _activation(config: Json, folder: str) -> HeadStep:
