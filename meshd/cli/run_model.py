@@ -56,7 +56,7 @@ from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import listed, row_of
+from meshd.models.catalog import listed, row_of, seeing_form
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.typed_names import label, note_typed
@@ -362,6 +362,8 @@ class Launch:
         pulled = model is None
         if model is None:
             wanted = base + suffix if listed(base) else base
+            if named and not suffix and resources.engines != {"torch"}:
+                wanted = seeing_form(wanted)
             self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
             model = models.fetch(wanted, self._store, accept=accept, reuse=True)

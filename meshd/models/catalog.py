@@ -96,6 +96,12 @@ def is_short_name(given: str) -> bool:
     return bool(hub_names(given.partition("@")[0]))
 
 
+def seeing_form(given: str) -> str:
+    """The name under which a listed checkpoint sees pictures, which only its GGUF does. Any other name stays as it is."""
+    rows = (row for row in CATALOG if "vision" in row.capabilities and not row.repository.upper().endswith(GGUF_SUFFIX))
+    return next((row.gguf_names(row.quantisation)[0] for row in rows if row.repository.lower() == given.lower()), given)
+
+
 def name_to_pull(name: str) -> str:
     """What to pull for a model that may end in ``@dtype``. A short name keeps that ending, which selects its checkpoint."""
     stored = name.partition("@")[0]

@@ -18,7 +18,7 @@ from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.hub import HubRepository
 from meshd.models.manifest import SidecarRecord
 from meshd.models.names import plain_quantisation
-from meshd.models.quantize.projector import convert_projector
+from meshd.models.quantize.projector import convert_projector, has_projector
 from meshd.models.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
 from meshd.models.sidecars import PROJECTOR, record_of
 from meshd.models.tokenizer_json import read_json
@@ -50,7 +50,8 @@ class ProjectorSource(SidecarSource):
             if given is not None:
                 raise ModelRefused("--mmproj goes with a GGUF model, which llama.cpp computes")
             if "vision_config" in config:
-                self._warn("a checkpoint reads only text; for pictures, pull a GGUF of it or add --quantize Q8_0")
+                cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
+                self._warn(f"a checkpoint reads only text; for pictures, pull {cure}")
             return None
         place = Path(self._source.place)
         if given is not None and (fault := _fault(open_gguf(given), config)):

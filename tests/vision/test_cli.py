@@ -1,10 +1,13 @@
-"""Which files a typed question names."""
+"""Which files a typed question names, and which form of a model is taken for them."""
 
 import base64
 
 import pytest
 
+from meshd.cli import run, run_model
+from meshd.cli.choices import Resources
 from meshd.cli.pictures import with_pictures
+from meshd.errors import LocalError
 
 
 def sees():
@@ -45,3 +48,22 @@ def test_other_names_and_piped_text_stay_text(capsys):
 def test_a_model_that_reads_only_text_gets_the_question_as_it_was_typed(capsys):
     assert with_pictures("How do I rename a.jpg?", lambda: False) == "How do I rename a.jpg?"
     assert "only the name of a.jpg" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("ending", "engines", "taken"),
+    [("", {"llama", "torch"}, ":Q8_0"), ("", {"torch"}, ""), ("@int8", {"llama", "torch"}, "")],
+)
+def test_the_checkpoint_of_a_listed_model_is_run_in_the_form_that_sees(ending, engines, taken, monkeypatch):
+    name, pulled = "HuggingFaceTB/SmolVLM-256M-Instruct", []
+
+    def fetch(wanted, *_, **__):
+        pulled.append(wanted)
+        raise LocalError("no hub")
+
+    monkeypatch.setenv("MESHD_URL", "")
+    monkeypatch.setattr("sys.stdin", None)
+    monkeypatch.setattr(run_model.models, "fetch", fetch)
+    monkeypatch.setattr(run_model.Launch, "resources", lambda _: Resources(engines, 1000, 1000))
+    assert run(["run", name + ending, "What is this? a.jpg", "--state-dir", "state"]) == 1
+    assert pulled == [name + taken]

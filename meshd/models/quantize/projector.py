@@ -30,16 +30,21 @@ _OF_TEXT: Final = "model.text_model."
 _PREPROCESSOR: Final = "preprocessor_config.json"
 
 
+def has_projector(config: Mapping[str, Any]) -> bool:
+    """Whether `convert_projector` makes one of this checkpoint."""
+    return config.get("model_type") in _SEEING
+
+
 def language_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """The config of a checkpoint's language model."""
-    if config.get("model_type") not in _SEEING or not isinstance(config.get("text_config"), dict):
+    if not has_projector(config) or not isinstance(config.get("text_config"), dict):
         return config
     return {"model_type": "llama", "num_attention_heads": 32, "num_hidden_layers": 32, **config["text_config"]}
 
 
 def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -> Iterator[TensorInfo]:
     """The tensors of a checkpoint's language model, named as if it had no other."""
-    seeing = config.get("model_type") in _SEEING
+    seeing = has_projector(config)
     for tensor in tensors:
         if not (seeing and tensor.name.startswith(_OF_VISION)):
             yield replace(tensor, name=tensor.name.replace(_OF_TEXT, "model.")) if seeing else tensor
@@ -48,7 +53,7 @@ def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -
 def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress) -> None:
     """Write the projector of the checkpoint at ``origin``, if it has one. One tensor is in memory at a time."""
     config = _json(origin, "config.json")
-    if config.get("model_type") not in _SEEING:
+    if not has_projector(config):
         return
     found = open_folder(origin).checkpoint.tensors.values() if isinstance(origin, Path) else read_headers(origin)
     tensors = sorted((each for each in found if each.name.startswith(_OF_VISION)), key=lambda each: each.name)
