@@ -107,15 +107,16 @@ def _in_room(room: Client, typed: str) -> ModelFacts | None:
 def _elsewhere(found: FoundModel) -> ModelFacts:
     from meshd.models.gguf.embedder import is_embedder
     from meshd.models.gguf.reader import open_gguf
+    from meshd.models.spec import text_config
     from meshd.models.tokenizer_json import read_json
 
-    row = row_of(found.name)
     facts = ModelFacts(
-        found.name, found.name, found.owner, _mb(found.size_bytes), None, None, row.capabilities if row else []
+        found.name, found.name, found.owner, _mb(found.size_bytes), None, None, found.can, engine=found.engine
     )
     if not found.gguf:
-        context = read_json(found.path / "config.json").get("max_position_embeddings")
-        return replace(facts, context_length=context, engine="llama" if row and not row.checkpoint_mb else "torch")
+        return replace(
+            facts, context_length=text_config(read_json(found.path / "config.json")).get("max_position_embeddings")
+        )
     said = open_gguf(found.path).metadata
     return replace(
         facts,

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import MeshdError, ModelNotFound
-from meshd.models.catalog import BUILT_IN, hub_names, listed, title_of, with_quantisation
+from meshd.models.catalog import BUILT_IN, hub_names, listed, row_of, title_of, with_quantisation
 from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
 from meshd.models.gguf.reader import gguf_parts
 from meshd.models.hub_choice import choose_gguf, gguf_models
@@ -26,6 +26,7 @@ HUB_CACHE: Final = "the hub's cache"
 
 _OLLAMA_SERVICE: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
 _LAYER: Final = "application/vnd.ollama.image."
+_SEES: Final = ("completion", "vision")
 _UNREADABLE: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, AttributeError, RuntimeError)
 
 
@@ -41,6 +42,17 @@ class FoundModel:
     projector: Path | None = None  # only Ollama's; others lie beside the model
     repository: str = ""  # of the hub's cache, like the commit
     commit: str = ""
+    capabilities: tuple[str, ...] = ()  # as far as small files tell them
+
+    @property
+    def can(self) -> Sequence[str]:
+        """What the catalog says of the model, else its own ``capabilities``."""
+        return row.capabilities if (row := row_of(self.name)) else self.capabilities
+
+    @property
+    def engine(self) -> str:
+        """What would compute it. An embedder's checkpoint becomes a GGUF."""
+        return "llama" if self.gguf or {"embedding", "rerank"} & set(self.can) else "torch"
 
 
 def found_models() -> list[FoundModel]:
@@ -128,7 +140,8 @@ def _of_ollama(root: Path) -> Iterator[FoundModel]:
                     name = f"{owner}{folder.name}:{manifest.name}".removesuffix(":latest")
                     model = _blob(root, layers["model"])
                     projector = _blob(root, layers["projector"]) if "projector" in layers else None
-                    yield FoundModel(OLLAMA, name, model, model.stat().st_size, projector=projector)
+                    can = _SEES if projector else ()
+                    yield FoundModel(OLLAMA, name, model, model.stat().st_size, projector=projector, capabilities=can)
 
 
 def _blob(root: Path, layer: dict[str, Any]) -> Path:
@@ -164,17 +177,32 @@ def _of_hub_cache(folder: Path) -> list[FoundModel]:
     with suppress(*_UNREADABLE):
         if (snapshot / "config.json").is_file() and not (checkpoint := read_checkpoint(snapshot)).absent:
             size_bytes = sum(tensor.size_bytes for tensor in checkpoint.tensors.values())
-            found.append(FoundModel(HUB_CACHE, repository, snapshot, size_bytes, gguf=False))
+            can = _checkpoint_capabilities(snapshot)
+            found.append(FoundModel(HUB_CACHE, repository, snapshot, size_bytes, gguf=False, capabilities=can))
     return [replace(model, repository=repository, commit=snapshot.name) for model in found]
+
+
+def _checkpoint_capabilities(folder: Path) -> tuple[str, ...]:
+    """Nothing for the many other models in the hub's cache, such as those for speech."""
+    config = _json(folder / "config.json")
+    classes = str(config.get("architectures"))
+    if "ForSequenceClassification" in classes:
+        return ("rerank",) if len(config.get("id2label") or ()) == 1 else ()
+    if (folder / "modules.json").is_file():
+        return ("embedding",)
+    has_decoder = "text_config" in config and "ForConditionalGeneration" in classes
+    return ("completion",) if has_decoder or "ForCausalLM" in classes or "LMHeadModel" in classes else ()
 
 
 def _ggufs(owner: str, repository: str, folder: Path) -> list[FoundModel]:
     found = []
     with suppress(OSError):
-        for tag, files in gguf_models(file.relative_to(folder).as_posix() for file in folder.rglob("*.gguf")).items():
+        names = [file.relative_to(folder).as_posix() for file in folder.rglob("*.gguf")]
+        can = _SEES if any("mmproj" in name.lower() for name in names) else ()
+        for tag, files in gguf_models(names).items():
             with suppress(*_UNREADABLE):
                 size_bytes = sum(part.stat().st_size for part in gguf_parts(folder / files[0]))
-                found.append(FoundModel(owner, f"{repository}:{tag}", folder / files[0], size_bytes))
+                found.append(FoundModel(owner, f"{repository}:{tag}", folder / files[0], size_bytes, capabilities=can))
     return found
 
 

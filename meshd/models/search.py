@@ -42,16 +42,15 @@ def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
     shown = labels((model.name for model in stored), read_typed(store.root))
     for model in stored:
         row, spec = row_of(model.name), model.spec
-        can = [embedder.task] if (embedder := model.embedder) else row.capabilities if row else ["completion"]
+        usual = ["completion", "vision"] if model.manifest.projector else ["completion"]
+        can = [embedder.task] if (embedder := model.embedder) else row.capabilities if row else usual
         if _matches(words, model.name, shown[model.name], row.name if row else "", *can):
             size_mb = _mb(spec.weight_bytes(spec.whole))
             yield SearchHit(shown[model.name], "this device", size_mb, DTYPES[spec.dtype].engine, can)
     for other in found_models():
-        row = row_of(other.name)
-        can = row.capabilities if row else []
-        if other.name not in shown and _matches(words, other.name, row.name if row else "", *can):
-            engine = "llama" if other.gguf or {"embedding", "rerank"} & set(can) else "torch"
-            yield SearchHit(other.name, other.owner, _mb(other.size_bytes), engine, can)
+        row, usable = row_of(other.name), other.gguf or other.can
+        if usable and other.name not in shown and _matches(words, other.name, row.name if row else "", *other.can):
+            yield SearchHit(other.name, other.owner, _mb(other.size_bytes), other.engine, other.can)
 
 
 def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:

@@ -11,6 +11,7 @@ from meshd.inference.engines import EngineKind
 from meshd.models import hub_search
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
+from tests.models.checkpoints import write_model
 from tests.models.test_other_stores import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 
@@ -84,6 +85,24 @@ def test_search_says_what_fits_of_the_device_the_catalog_and_the_hub(meshd, hub,
     }
     assert "search=Qwen" in hub.asked[-1]
     assert "GB short" in meshd("search", "qwen").out
+
+
+def test_search_tells_the_kinds_of_other_programs_models_and_leaves_out_those_for_speech(meshd, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
+    give_ollama(tmp_path / "ollama", "eyes", b"GGUF", "projector")
+    kinds = {"chats": "LlamaForCausalLM", "hears": "WhisperForConditionalGeneration", "embeds": "BertModel"}
+    for name, kind in {**kinds, "ranks": "BertForSequenceClassification"}.items():
+        folder = write_model(tmp_path / f"cache/models--my--{name}/snapshots/1")
+        (folder / "config.json").write_text(json.dumps({"architectures": [kind], "id2label": {"0": "score"}}))
+    (tmp_path / "cache/models--my--embeds/snapshots/1/modules.json").write_text("[]")
+    found = {row["name"]: row["capabilities"] for row in meshd("search", "--json") if row["source"] != "catalog"}
+    assert found == {
+        "eyes": ["completion", "vision"],
+        "my/chats": ["completion"],
+        "my/embeds": ["embedding"],
+        "my/ranks": ["rerank"],
+    }
+    assert meshd("show", "my/embeds", "--json")["engine"] == "llama"
 
 
 def test_every_word_must_match_a_name_or_a_capability(meshd, hub):
