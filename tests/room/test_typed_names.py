@@ -11,6 +11,7 @@ from meshd.cli import background, run
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
 from meshd.models.typed_names import labels, note_typed, read_typed
+from tests.models.test_other_stores import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 
@@ -30,7 +31,7 @@ def test_a_typed_name_is_shown_only_for_the_model_that_it_would_get(tmp_path):
 
 
 @pytest.mark.daemon
-def test_apps_see_the_typed_name_at_every_node(tmp_path, monkeypatch, capsys):
+def test_a_typed_name_is_shown_and_means_one_model_at_every_node(tmp_path, monkeypatch, capsys):
     pytest.importorskip("llama_cpp")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "stdin", io.StringIO())
@@ -67,6 +68,15 @@ def test_apps_see_the_typed_name_at_every_node(tmp_path, monkeypatch, capsys):
                 assert (facts["source"], facts["full_name"], facts["size_mb"] > 0) == ("the room", LONG, True)
                 assert run(["run", LONG]) == 0
                 until(lambda: "llama3.2" not in shown(one) + shown(two), "only the long name at both")
+                give_ollama(
+                    tmp_path / "ollama", "llama3.2", tiny_gguf(tmp_path / "ollamas.gguf", layers=1).read_bytes()
+                )
+                monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
+                assert run(["run", "llama3.2", "--state-dir", "two"]) == 0
+                assert [model["name"] for model in one.get("/mesh/models")["models"]] == [LONG]
+                assert "llama3.2" not in ModelStore.under(Path("two")).names()
+                assert run(["pull", "llama3.2"]) == 0
+                assert "the file of Ollama is not taken" in capsys.readouterr().err
     finally:
         for name in ("one", "two"):
             background.stop(tmp_path / name)
