@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import logging
 import os
+import socket
 from collections.abc import Iterator, Set
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from meshd import system
+from meshd.cli import local_room
 from meshd.cli.local_room import LocalRoom
 from tests import rooms
 from tests.fakes import threads
+from tests.fakes.clock import StallFreeClock
 
 ROOT = Path(__file__).parent.parent
 ROOMS = frozenset({"daemon", "netns"})
 PLACED = pytest.StashKey[bool]()
+OWN_PORTS = 500
 
 os.environ["MESHD_YIELD"] = "false"  # on a developer's laptop, nodes would step back for the tests
 # No node of a test changes the environment of the tests, or asks GitHub for an archive.
 os.environ.update(MESHD_INSTALL_ENGINE="false", MESHD_LLAMA_MIRROR="http://127.0.0.1:1")
 # Nor does a pull find the models that other programs have on this machine.
 os.environ.update(HF_HUB_CACHE=str(ROOT / "build/no-hub-cache"), OLLAMA_MODELS=str(ROOT / "build/no-ollama"))
+# Before any test loads torch or llama.cpp: on a busy machine, threads that spin starve the one that they wait for.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 # On a busy machine neither the drawing of an example nor the example has a time that says anything.
 settings.register_profile("meshd", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -58,6 +67,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=_turn)
 
 
+def pytest_collection_finish() -> None:
+    """Every full garbage collection would walk all tests and all their libraries, and stop a test for a second or more."""
+    gc.collect()
+    gc.freeze()
+
+
 def _turn(item: pytest.Item) -> tuple[bool, ...]:
     """Rooms of a test's own come before the shared ones, which stay once they are there."""
     long = _marked(item, {"torch"}) or "sim" in item.path.parts
@@ -86,6 +101,28 @@ def logging_as_before() -> Iterator[None]:
         if type(handler) is logging.StreamHandler:  # pytest's own are of other classes
             root.removeHandler(handler)
     root.setLevel(level)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def stall_free_clock() -> Iterator[None]:
+    """`trio.run` without a clock runs on a `StallFreeClock`."""
+    run = trio.run
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trio, "run", lambda *call, clock=None, **how: run(*call, clock=clock or StallFreeClock(), **how))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_ports() -> Iterator[None]:
+    """`free_ports` gives out ports that no other process of tests does: a port is free until its node has started, and while
+    that is down. A process owns the ports behind the one that it holds."""
+    with socket.socket() as held, pytest.MonkeyPatch.context() as patch:
+        for first in local_room._PORTS[::OWN_PORTS]:
+            with contextlib.suppress(OSError):
+                held.bind(("127.0.0.1", first))
+                patch.setattr(local_room, "_PORTS", range(first + 1, first + OWN_PORTS))
+                break
+        yield
 
 
 @pytest.fixture
@@ -163,8 +200,6 @@ def gpu_build():
 @pytest.fixture(scope="session")
 def torch_gpu():
     """The first real GPU that torch finds; skips where there is none."""
-    import trio
-
     from meshd.hosting.placement import listed_by
     from meshd.inference.engines import ENGINES
 
