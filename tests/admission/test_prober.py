@@ -215,6 +215,7 @@ def test_a_frozen_node_is_neither_admitted_nor_refused_and_others_are_not_held_u
     run(scenario)
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_a_slow_device_is_given_the_time_that_its_layers_take() -> None:
     """Seven forwards of ten seconds each: a small board with layers of a large model."""
     slow, entry = node("a"), node("b")
@@ -223,9 +224,10 @@ def test_a_slow_device_is_given_the_time_that_its_layers_take() -> None:
 
     async def scenario() -> None:
         async with room.running(limit_s=400.0):
-            await until(lambda: room.seen(entry, slow).admitted)
+            while not room.seen(entry, slow).admitted:
+                await trio.sleep(1)
 
-    trio.run(scenario, clock=trio.testing.MockClock(rate=200.0))
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
     assert room.probers[entry.node_id].counters["probes_missed"] == 0
 
 

@@ -82,6 +82,7 @@ def test_a_broken_engine_is_closed_and_said(tmp_path: Path) -> None:
     run(scenario)
 
 
+@pytest.mark.usefixtures("inline_threads")
 def test_an_engine_that_hangs_is_closed_and_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node(tmp_path)
 
@@ -92,7 +93,7 @@ def test_an_engine_that_hangs_is_closed_and_said(tmp_path: Path, monkeypatch: py
             await node.load()
         assert not node.engines[0].health().alive
 
-    trio.run(scenario, clock=trio.testing.MockClock(rate=1000.0))
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_without_a_qspec_it_is_used_unproven_and_the_log_says_so(tmp_path: Path) -> None:

@@ -72,7 +72,8 @@ def test_an_answer_in_time_has_no_sign() -> None:
     assert len(events_of(answer.text)) == 5
 
 
-def test_a_failure_before_the_first_token_is_a_status_while_that_can_be() -> None:
+def test_a_failure_before_the_first_token_is_a_status_while_that_can_be(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sse, "BEAT_S", 60.0)
     with client(Rig(FakeChain(IDS, error=StageUnavailable([LayerRange(15, 30)])))) as http:
         status, lines = stream(http, **BEAT)
     assert status == 503

@@ -38,6 +38,18 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "TEMPLATE_S", 20.0)
 
 
+def impatient_only(monkeypatch: pytest.MonkeyPatch, hangs: Callable[[int, bytes], bool]) -> None:
+    """A time limit holds only for a process that ``hangs``, by its id and the request that it has begun (b"" before that).
+    Any other gets a minute: it has the lowest priority, and may wait for the processor for seconds."""
+    exchange, begun = child.TextChild._exchange, {}
+
+    async def patiently(self, process: Child, data: bytes, limit_s: float):
+        request, begun[process.pid] = begun.get(process.pid, b""), data
+        return await exchange(self, process, data, limit_s if hangs(process.pid, request) else 60.0)
+
+    monkeypatch.setattr(child.TextChild, "_exchange", patiently)
+
+
 @asynccontextmanager
 async def worker(folder: Path) -> AsyncIterator[TextEngine]:
     async with trio.open_nursery() as nursery:
@@ -71,7 +83,8 @@ def test_a_frozen_worker_stops_no_answer_and_costs_no_request(tmp_path: Path, mo
             assert await text.decode(ids) == "one two"
             assert b"".join([await text.piece(token) for token in ids]) == b"one two"
             assert text.pid == frozen
-            monkeypatch.setattr(client, "TEMPLATE_S", 1.0)
+            monkeypatch.setattr(client, "TEMPLATE_S", 0.2)
+            impatient_only(monkeypatch, lambda pid, _: pid == frozen)
             assert await text.encode("one two") == ids
 
     within(scenario)
@@ -84,6 +97,7 @@ def structure(kind: str, source: str) -> AnswerGrammar:
 def test_a_grammar_that_takes_too_long_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
     monkeypatch.setattr(client, "GRAMMAR_S", 1.0)
+    impatient_only(monkeypatch, lambda _, request: b"a{1000}" in request)
 
     async def scenario() -> None:
         async with worker(tmp_path) as text, trio.open_nursery() as nursery:
@@ -195,6 +209,8 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     byte_level(tmp_path, template=SOMETIMES)
+    monkeypatch.setattr(client, "TEMPLATE_S", 0.5)
+    impatient_only(monkeypatch, lambda _, request: b"slow" in request)
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:
@@ -206,10 +222,8 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(other)
                 nursery.start_soon(other)
-                with monkeypatch.context() as impatient:
-                    impatient.setattr(client, "TEMPLATE_S", 0.5)
-                    with pytest.raises(CallerError, match="did not finish"):
-                        await text.chat(user("slow"))
+                with pytest.raises(CallerError, match="did not finish"):
+                    await text.chat(user("slow"))
             assert answers[0] == answers[1] == await text.chat(user("fine"))
 
     within(scenario)
@@ -218,6 +232,7 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
 def test_a_template_that_never_ends_leaves_the_tokenizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path, template=FOR_EVER)
     monkeypatch.setattr(client, "TEMPLATE_S", 0.2)
+    impatient_only(monkeypatch, lambda _, request: request == messages.pack(messages.Inspect()))
 
     async def scenario() -> None:
         async with worker(tmp_path) as text:

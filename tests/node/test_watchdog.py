@@ -5,6 +5,7 @@ from __future__ import annotations
 import bdb
 import os
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
@@ -82,13 +83,23 @@ def test_a_debugger_may_stop_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_loop_that_turns_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    turned, look = threading.Event(), Watchdog.look
+
+    def look_after_a_turn(dog: Watchdog, ask: Callable[[Callable[[], None]], None]) -> None:
+        """At this pace, a loop that waits for the processor for a moment would be stuck."""
+        if turned.is_set():
+            turned.clear()
+            look(dog, ask)
+
     monkeypatch.setattr(watchdog, "LOOK_S", 0.001)
+    monkeypatch.setattr(Watchdog, "look", look_after_a_turn)
 
     async def main() -> None:
         asked = 0
         with trio.fail_after(PATIENCE_S), Watchdog(stopping=lambda: False, restart=restarts.append) as dog:
             while asked < 2 * watchdog.LIMIT:
                 before = dog._unanswered
+                turned.set()
                 await trio.sleep(0.001)
                 asked += before > dog._unanswered
 

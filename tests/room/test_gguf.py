@@ -84,12 +84,14 @@ def test_a_stage_dies_and_not_one_token_changes(room: LocalRoom, source: Path) -
             client,
             prompt=None,
             tokens=ids,
-            max_tokens=TOKENS,
+            max_tokens=400,  # a few dozen could be over before the kill
             route=["n1", "n2"],
             strike=lambda _names: room.kill("n2"),
             after=10,
         )
-    assert seen.tokens == undisturbed(source, ids, TOKENS)
+    logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
+    assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
+    assert len(seen.tokens) == 400
     (lost,) = seen.final["recoveries"]
     assert (lost["from"], lost["to"], lost["exact"]) == ("n2", "n3", True)
     whole(room, replicas=2)

@@ -112,7 +112,7 @@ def test_a_forwarded_answer_about_a_picture_goes_on_at_another_entry(store):
 
 
 def test_deaths_change_no_token_and_encode_nothing(room):
-    ask = {"prompt": None, "messages": [question(3)], "max_tokens": 60, "temperature": 1.0, "seed": 5}
+    ask = {"prompt": None, "messages": [question(3)], "max_tokens": 300, "temperature": 1.0, "seed": 5}
     with room.client("entry") as client:
         calm = streamed(client, route=["a", "c"], **ask)
         before = encoded(room, ["b"])

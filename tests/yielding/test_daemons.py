@@ -6,32 +6,20 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from tests.rooms import FLAGS, MODEL, PROMPT, expected, meshd, until
+from tests.yielding.owner import owner_in
 
 pytestmark = pytest.mark.daemon
-
-SITE = """
-from pathlib import Path
-from meshd.yielding import policy, usage
-
-def sample(_meter, _now):
-    need = Path(__file__).with_name("need").read_text()
-    return policy.DeviceUsage(float(need == "processor"), 1 if need == "memory" else 500, 1000, 0)
-
-usage.UsageMeter.sample, policy.FIRST_CALM_S, policy.LONGEST_CALM_S, policy.PRESSED_S = sample, 0.5, 0.5, 0.1
-"""
 
 
 @pytest.fixture
 def need(tmp_path):
-    (file := tmp_path / "need").touch()
-    return file
+    return owner_in(tmp_path)
 
 
 @pytest.fixture
 def room(tmp_path, monkeypatch, need):
     with LocalRoom(MODEL, common=FLAGS) as room:
         room.add("desk")
-        (need.parent / "sitecustomize.py").write_text(SITE)
         with monkeypatch.context() as patch:
             patch.setenv("PYTHONPATH", str(need.parent))
             patch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path}/none")

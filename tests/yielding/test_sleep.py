@@ -14,6 +14,7 @@ from tests import rooms
 from tests.gossip.beacons.stations import quickly
 from tests.gossip.beacons.test_ble import bus  # noqa: F401 - a fixture
 from tests.yielding import logind
+from tests.yielding.owner import owner_in
 
 pytestmark = [pytest.mark.skipif(not shutil.which("dbus-daemon"), reason="needs dbus-daemon")]
 DELAY, AWAKE = ("sleep", "delay"), ("idle", "block")
@@ -85,9 +86,10 @@ async def test_a_missing_bus_is_a_warning(nursery, monkeypatch, tmp_path):
 
 
 @pytest.mark.daemon
-def test_a_laptop_hands_its_answer_over_before_it_sleeps(address):
+def test_a_laptop_hands_its_answer_over_before_it_sleeps(address, tmp_path, monkeypatch):
     with logind.running(address) as mock, LocalRoom(rooms.MODEL, common=rooms.FLAGS) as room:
         room.add("desk")
+        monkeypatch.setenv("PYTHONPATH", str(owner_in(tmp_path).parent))
         room.add("laptop", "--yield")
         room.wait(replicas=2)
         with room.client("desk") as desk, room.client("laptop") as laptop:
