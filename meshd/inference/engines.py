@@ -104,7 +104,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
     ),
     "llama": EngineKind(
         worker="meshd.inference.llama_engine",
-        stages="meshd.inference.llama_engine.stage",
+        stages="meshd.inference.llama_engine.recording",
         runtime_mb=100,
         packages=("llama_cpp",),
         extra="gguf",

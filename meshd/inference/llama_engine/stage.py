@@ -43,10 +43,11 @@ from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
-from meshd.inference.llama_engine.library import VERSION, dequantize, describe, start
+from meshd.inference.llama_engine.library import VERSION, describe, start
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
+from meshd.inference.llama_engine.token_table import TokenTable
 from meshd.inference.llama_engine.window_budget import WindowBudget
 from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.inference.passed_checks import PassedChecks
@@ -54,7 +55,7 @@ from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.messages import no_copies
-from meshd.inference.worker.stage import Item
+from meshd.inference.worker.stage import Item, in_passes
 from meshd.kv_budget import (
     RECURRENT_SESSIONS,
     SPARE_CELLS,
@@ -66,8 +67,6 @@ from meshd.kv_budget import (
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
-    Architecture,
-    GgufFacts,
     architecture_of,
     attention_layers,
     cached_values,
@@ -76,10 +75,9 @@ from meshd.models.gguf.architectures import (
     state_bytes,
     window_of,
 )
-from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.manifest import read_facts
-from meshd.models.spec import ModelFolder, open_folder
-from meshd.vocabulary import MB, LayerRange, ModelSpec
+from meshd.models.spec import open_folder
+from meshd.vocabulary import MB, LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
@@ -93,10 +91,6 @@ kernels, and in K- and I-quants they change theirs at 8 rows."""
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
 _RELEASED_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")  # the models that released nodes repack on x86
-_RECORDING_BYTES: Final = 64 * MB
-_RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
-_RECORDED_LAYERS: Final = 8
-_DEQUANTIZED_GROWTH: Final = 8  # 4 bits to 32
 
 
 class LlamaState:
@@ -439,20 +433,10 @@ class LlamaStage:
         yield from self._few_at_once(answers)
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
+        """Pack decode rows into the fewest passes, of equal size."""
         rows = sum(answer.n for answer in answers)
-        most = -(-rows // -(-rows // self._answer_rows)) if rows else 0
-        together: list[Item] = []
-        for answer in answers:
-            left: Item | None = answer
-            while left is not None:
-                now, left = left.cut(most - sum(item.n for item in together))
-                if now is not None:
-                    together.append(now)
-                if left is not None:
-                    yield together
-                    together = []
-        if together:
-            yield together
+        passes = -(-rows // self._answer_rows)
+        return in_passes(answers, -(-rows // passes) if rows else 0)
 
     def _run(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> Iterator[Array]:
         """Each item's emitted rows, or their logits at the model's end."""
@@ -777,42 +761,3 @@ def _tokens(items: Sequence[Item]) -> list[int]:
     if any(item.rows.dtype == np.float32 for item in items):
         raise BadTensor("this model runs only whole, and takes token ids instead of hidden states")
     return [token for item in items for token in (item.rows["id"] if item.rows.dtype.names else item.rows).tolist()]
-
-
-def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
-    """Yield float32 stages for the layers from ``start`` on, one after the other."""
-    return _few_layers(folder, spec, start, precise=True)
-
-
-def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
-    """Yield stages for all layers as they are served on a CPU, one after the other."""
-    return _few_layers(folder, spec, 0, precise=False)
-
-
-def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> Iterator[LlamaStage]:
-    """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
-    rules = architecture_of(read_facts(folder).values)
-    together = not rules.recurrent and tensors_are_known()
-    size = max(spec.layer_bytes) * (_DEQUANTIZED_GROWTH if precise else 1)
-    count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
-    count = spec.num_layers if rules.uncut else count
-    for layer in range(start, spec.num_layers, count):
-        here = LayerRange(layer, min(layer + count, spec.num_layers))
-        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
-        yield stage
-        stage.close()
-
-
-class TokenTable:
-    """Embedding lookup: the input rows of layer 0."""
-
-    def __init__(self, stored: ModelFolder, facts: GgufFacts, rules: Architecture) -> None:
-        table = stored.checkpoint.tensors["token_embd.weight"]
-        mapped: Array = np.memmap(stored.path / table.file, np.uint8, "r", table.start, table.shape)
-        self._table: Array = np.asarray(mapped)
-        self._kind = TYPES[facts.types[table.name]]
-        scale = (not rules.lookup and facts.values.get(f"{facts.architecture}.embedding_scale")) or 1.0
-        self._scale = np.sqrt(np.float32(stored.config["hidden_size"])) if rules.scaled else np.float32(scale)
-
-    def __call__(self, ids: Array) -> Array:
-        return dequantize(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1) * self._scale

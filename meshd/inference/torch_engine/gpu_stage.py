@@ -13,7 +13,7 @@ Errors beside those of `TorchStage`: DoesNotFit at construction, and those of `d
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -24,7 +24,7 @@ from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import DoesNotFit, ModelRefused
 from meshd.inference.torch_engine import determinism, devices, fused, graphs, linears
 from meshd.inference.torch_engine.stage import TorchStage
-from meshd.inference.worker.stage import Item
+from meshd.inference.worker.stage import Item, in_passes
 from meshd.vocabulary import LayerRange
 
 PROMPT_ROWS: Final = CHUNK_ROWS
@@ -142,22 +142,6 @@ class GpuStage(TorchStage):
             (residual,) = self.step(self.layers, [item], logits=False)
             times.append(time.perf_counter() - began)
         return min(times), residual
-
-
-def in_passes(items: Iterable[Item | None], most: int) -> Iterator[list[Item]]:
-    """Pack the items, in order, into passes of ``most`` rows. Only the last pass may have fewer."""
-    together: list[Item] = []
-    for item in items:
-        rest = item
-        while rest is not None:
-            part, rest = rest.cut(most - sum(other.n for other in together))
-            if part is None:
-                yield together
-                together = []
-            else:
-                together.append(part)
-    if together:
-        yield together
 
 
 def _in_answer_blocks(head: Any, hidden: torch.Tensor) -> torch.Tensor:

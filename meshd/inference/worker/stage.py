@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -206,3 +206,19 @@ class Sampler(Protocol):
     def drop(self, session: SessionId) -> None:
         """Forget an ended session."""
         ...
+
+
+def in_passes(items: Iterable[Item | None], most: int) -> Iterator[list[Item]]:
+    """Pack the items, in order, into passes of ``most`` rows. Only the last pass may have fewer."""
+    together: list[Item] = []
+    for item in items:
+        rest = item
+        while rest is not None:
+            part, rest = rest.cut(most - sum(other.n for other in together))
+            if part is None:
+                yield together
+                together = []
+            else:
+                together.append(part)
+    if together:
+        yield together

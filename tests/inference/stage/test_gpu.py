@@ -16,9 +16,10 @@ from meshd.errors import Busy, DoesNotFit, ModelRefused
 from meshd.inference.engine import Export, Exported
 from meshd.inference.torch_engine import devices, gpu_stage
 from meshd.inference.torch_engine.arrays import ArrayStage
-from meshd.inference.torch_engine.gpu_stage import GpuStage, in_passes
+from meshd.inference.torch_engine.gpu_stage import GpuStage
 from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
+from meshd.inference.worker.stage import in_passes
 from meshd.vocabulary import MB, LayerRange
 from tests.copies.test_engines import COPIED, IDS, PROMPT, Worker, there_and_back
 from tests.inference import fake_gpu

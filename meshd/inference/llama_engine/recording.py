@@ -1,0 +1,43 @@
+"""The stages with which a GGUF model's qspec is recorded (`worker/record_qspec.py`), a few layers at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from meshd import device
+from meshd.inference.llama_engine.ggml import tensors_are_known
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.models.gguf.architectures import architecture_of
+from meshd.models.manifest import read_facts
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+_RECORDING_BYTES: Final = 64 * MB
+_RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
+_RECORDED_LAYERS: Final = 8
+_DEQUANTIZED_GROWTH: Final = 8  # 4 bits to 32
+
+
+def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
+    """Yield float32 stages for the layers from ``start`` on, one after the other."""
+    return _few_layers(folder, spec, start, precise=True)
+
+
+def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
+    """Yield stages for all layers as they are served on a CPU, one after the other."""
+    return _few_layers(folder, spec, 0, precise=False)
+
+
+def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> Iterator[LlamaStage]:
+    """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
+    rules = architecture_of(read_facts(folder).values)
+    together = not rules.recurrent and tensors_are_known()
+    size = max(spec.layer_bytes) * (_DEQUANTIZED_GROWTH if precise else 1)
+    count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
+    count = spec.num_layers if rules.uncut else count
+    for layer in range(start, spec.num_layers, count):
+        here = LayerRange(layer, min(layer + count, spec.num_layers))
+        stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
+        yield stage
+        stage.close()
