@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks._gguf_file import pulled, quantised
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.store import ModelStore, StoredModel
 

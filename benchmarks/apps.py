@@ -21,7 +21,7 @@ from pathlib import Path
 
 from benchmarks import Recorder
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.models.store import ModelStore
 
 PAGE = Path(__file__).parents[1] / "docs" / "apps.md"

@@ -26,7 +26,7 @@ from benchmarks._smollm2_gguf import CHECKPOINT, smollm2_gguf
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.copies.settings import CopySettings
 from meshd.election.settings import ElectionSettings
 from meshd.identity import mesh_key

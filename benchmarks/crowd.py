@@ -19,7 +19,7 @@ import trio
 from benchmarks import Recorder
 from benchmarks._clients import ask, connect, random_ids
 from meshd.cli.local_room import LocalNode, LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.client import Client
 from meshd.vocabulary import ModelSpec
 

@@ -21,7 +21,7 @@ from typing import Any
 from benchmarks import Recorder
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 
 MODELS = "smollm2-1.7b,smollm2-135m"
 TOKENS = 64

@@ -17,7 +17,7 @@ from benchmarks import Recorder
 from meshd.chain.drafts import NgramDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.cli.common import state_dir
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.inference.worker.client import WorkerOptions
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange, ModelSpec

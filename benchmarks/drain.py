@@ -24,7 +24,7 @@ from meshd.cli.chaos.box import Loopback
 from meshd.cli.chaos.clients import Clients
 from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 
 PROMPTS = ("Tell me a story about a lighthouse. " * 8, "And now one about the sea. " * 12)
 TOKENS = 96

@@ -19,7 +19,7 @@ import numpy as np
 from benchmarks import Recorder, _llama_server
 from benchmarks._texts import texts
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import fetch
+from meshd.cli.pull import fetch
 from meshd.models.store import ModelStore
 from tests.rooms import until
 

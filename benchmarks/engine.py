@@ -23,7 +23,7 @@ import trio
 from benchmarks import Recorder
 from benchmarks import _greedy as greedy
 from meshd.cli.common import state_dir
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.errors import NeedRows
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import ModelStore

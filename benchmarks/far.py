@@ -16,7 +16,7 @@ from benchmarks._delay import delayed
 from benchmarks.drafts import PROMPTS
 from meshd.cli.chaos.box import Box, boxed
 from meshd.cli.chaos.netlab import lacking
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.vocabulary import LayerRange
 
 MODEL = "smollm2-135m"

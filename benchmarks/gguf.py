@@ -31,7 +31,7 @@ from benchmarks._random_gguf import random_gguf
 from benchmarks.hop_cost import new_mesh_key
 from benchmarks.start import memory, ready
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
 

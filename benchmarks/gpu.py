@@ -24,7 +24,7 @@ import trio
 from benchmarks import Recorder
 from benchmarks import _greedy as greedy
 from benchmarks.engine import IDS, TOKENS, Crowd
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.device import Gpu
 from meshd.hosting.placement import listed_by
 from meshd.inference.engine import Choice

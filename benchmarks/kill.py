@@ -24,7 +24,7 @@ from typing import Any
 from benchmarks import Recorder, quantiles
 from benchmarks._smollm2_gguf import smollm2_gguf
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 
 TOKENS = 64
 MOMENTS = (0, 1, 2, 20, 63)  # after so many tokens; 0 = in prefill

@@ -16,7 +16,7 @@ import trio
 from benchmarks import Recorder, quantiles
 from benchmarks._clients import Streamed, ask, random_ids
 from meshd.cli.local_room import LocalNode, LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.vocabulary import ModelSpec
 
 MODEL = "smollm2-135m"

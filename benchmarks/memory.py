@@ -22,7 +22,7 @@ from benchmarks._clients import random_ids
 from benchmarks._smollm2_gguf import CHECKPOINT, smollm2_gguf
 from meshd import system
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.client import RequestFailed
 from meshd.vocabulary import MB
 

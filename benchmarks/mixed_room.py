@@ -16,7 +16,7 @@ from benchmarks import Recorder
 from benchmarks.gpu import MODEL, first_gpu
 from benchmarks.routes import STEERED
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 
 ROUTES = ("gpu cpu", "cpu")
 LEARNING, MEASURED, TOKENS = 60, 100, 12

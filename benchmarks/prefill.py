@@ -20,7 +20,7 @@ from benchmarks import Recorder
 from benchmarks._clients import random_ids
 from meshd.chain.steps import pack_ids
 from meshd.cli.common import state_dir
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Run, Sampling
 from meshd.inference.supervisor import compute

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks import Recorder
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.client import Client
 
 MODEL = "smollm2-135m"

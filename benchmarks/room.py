@@ -27,7 +27,7 @@ from meshd.cli.chaos.box import boxed
 from meshd.cli.chaos.experiment import Experiment, Report, Workload, trace
 from meshd.cli.chaos.netlab import lacking
 from meshd.cli.chaos.schedule import FaultPlan, Strike
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.vocabulary import LayerRange
 
 PROMPTS = tuple(

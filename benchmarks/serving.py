@@ -23,7 +23,7 @@ from benchmarks import Recorder
 from benchmarks._clients import random_ids, rate, together
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.local_room import LocalNode, LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.vocabulary import ModelSpec
 
 MODEL = "smollm2-135m"

@@ -20,7 +20,7 @@ from benchmarks import Recorder
 from benchmarks.draft_model import MODELS, QUESTIONS, READY_S, ask
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from tests.rooms import until
 
 PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")

@@ -18,7 +18,7 @@ import psutil
 
 from benchmarks import Recorder, quantiles
 from meshd.cli.local_room import LocalNode, LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.inference.engines import ENGINES
 from meshd.vocabulary import MB, LayerRange
 from tests.rooms import mapped_bytes

@@ -20,7 +20,7 @@ import openai
 from benchmarks import Recorder
 from benchmarks._smollm2_gguf import smollm2_gguf
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from tests.schemas import random_schema
 
 PROMPTS = ["A person as JSON: ", "Paris is", "def f():", "Größe? ", "1, 2, 3,"]

@@ -31,7 +31,7 @@ from benchmarks._clients import random_ids
 from benchmarks.hop_cost import Streamed, new_mesh_key, stream
 from meshd.cli.common import state_dir
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId

@@ -24,9 +24,9 @@ from meshd.cli import (
     keys,
     lifecycle,
     list_models,
-    models,
     plan,
     ps,
+    pull,
     qspec,
     rm,
     run_model,
@@ -118,7 +118,7 @@ app.command("hive")(tables.hive)
 app.command("routes", short_help="The routes that this node uses, and their speed.")(tables.routes)
 app.command("status")(tables.status)
 app.command("wait", short_help="Wait until the room is ready.")(control.wait)
-app.command("pull", short_help="Download a model, or import a file.")(models.pull)
+app.command("pull", short_help="Download a model, or import a file.")(pull.pull)
 app.command("models")(list_models.models)
 app.command("rm")(rm.remove)
 app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)

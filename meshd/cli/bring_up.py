@@ -13,8 +13,7 @@ import typer
 
 from meshd.cli import embedders
 from meshd.cli.common import bars, warn
-from meshd.cli.loaded import hive_of, listed_in, order
-from meshd.cli.loading import (
+from meshd.cli.model_state import (
     Document,
     Waiting,
     models_of,
@@ -24,6 +23,7 @@ from meshd.cli.loading import (
     waiting_for,
     waiting_for_listed,
 )
+from meshd.cli.reach import hive_of, listed_in, order
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model

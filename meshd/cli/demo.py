@@ -23,7 +23,7 @@ from meshd.cli.chaos.schedule import FaultPlan
 from meshd.cli.chaos.show import Show, summary
 from meshd.cli.common import console, styled, text_of
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.models import ensure
+from meshd.cli.pull import ensure
 from meshd.errors import LocalError
 from meshd.vocabulary import LayerRange, ModelSpec
 

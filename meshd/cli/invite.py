@@ -19,7 +19,7 @@ import typer
 from meshd import system, user_text
 from meshd.cli import background, own_node
 from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of, warn
-from meshd.cli.loading import Document, models_of, state_of
+from meshd.cli.model_state import Document, models_of, state_of
 from meshd.cli.restart import restart, wait_for
 from meshd.cli.service import put_in_place
 from meshd.client import Client, RequestFailed

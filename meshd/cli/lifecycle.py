@@ -16,8 +16,8 @@ from meshd import __version__
 from meshd.cli import background, own_node
 from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir
 from meshd.cli.install import reported
-from meshd.cli.loaded import foreign_urls
-from meshd.cli.loading import models_of, present
+from meshd.cli.model_state import models_of, present
+from meshd.cli.reach import foreign_urls
 from meshd.cli.restart import restart as restart_node
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound, NotReady, UsageError

@@ -14,10 +14,10 @@ from rich.text import Text
 from meshd.cli import background
 from meshd.cli.choices import size_text, weight_mb
 from meshd.cli.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir
-from meshd.cli.loaded import foreign_urls, listed_in, reach
-from meshd.cli.loading import Document
-from meshd.cli.models import document_of, held_mb
+from meshd.cli.model_state import Document
 from meshd.cli.ps import loaded_models, models_table
+from meshd.cli.pull import document_of, held_mb
+from meshd.cli.reach import foreign_urls, listed_in, reach
 
 
 def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:

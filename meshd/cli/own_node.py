@@ -14,8 +14,8 @@ from meshd.cli.background import RunningNode
 from meshd.cli.bring_up import bring_up
 from meshd.cli.common import state_dir
 from meshd.cli.install import reported
-from meshd.cli.loaded import foreign_urls, kept, returning
-from meshd.cli.loading import room_models
+from meshd.cli.model_state import room_models
+from meshd.cli.reach import foreign_urls, kept, returning
 from meshd.cli.restart import wait_for
 from meshd.client import NoEntry
 from meshd.errors import LocalError, MeshdError

@@ -9,8 +9,8 @@ from typing import Any
 from rich.console import RenderableType
 
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
-from meshd.cli.loaded import foreign_urls, hive_of, listed_in, no_node_hint, reach
-from meshd.cli.loading import Document, models_of, present, room_models, state_of
+from meshd.cli.model_state import Document, models_of, present, room_models, state_of
+from meshd.cli.reach import foreign_urls, hive_of, listed_in, no_node_hint, reach
 from meshd.doctor.finding import span
 from meshd.doctor.layers import summary
 from meshd.identity.state_folder import holder_of

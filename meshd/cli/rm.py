@@ -10,9 +10,9 @@ import typer
 
 from meshd.cli import background, own_node
 from meshd.cli.common import ModelsDir, StateDir, can_ask, model_name, state_dir, warn
-from meshd.cli.loaded import last_known_list, unlist
-from meshd.cli.loading import models_of, present
-from meshd.cli.models import held_mb
+from meshd.cli.model_state import models_of, present
+from meshd.cli.pull import held_mb
+from meshd.cli.reach import last_known_list, unlist
 from meshd.client import RequestFailed
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import ModelNotFound, StateError, UsageError

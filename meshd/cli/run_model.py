@@ -20,7 +20,7 @@ from typing import Annotated, Final
 import typer
 
 from meshd import user_text
-from meshd.cli import ask, background, embedders, models, sibling
+from meshd.cli import ask, background, embedders, pull, sibling
 from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
     ModelChoice,
@@ -45,10 +45,10 @@ from meshd.cli.common import (
     typed,
 )
 from meshd.cli.install import add_engine
-from meshd.cli.loaded import foreign_urls, hive_of, listed_in, reach, returning
-from meshd.cli.loading import Document, models_of, present, room_models
+from meshd.cli.model_state import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
+from meshd.cli.reach import foreign_urls, hive_of, listed_in, reach, returning
 from meshd.client import Client, NoEntry
 from meshd.doctor.layers import absent
 from meshd.dtypes import DTYPES, SAFETENSORS
@@ -366,7 +366,7 @@ class Launch:
                 wanted = seeing_form(wanted)
             self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
-            model = models.fetch(wanted, self._store, accept=accept, reuse=True)
+            model = pull.fetch(wanted, self._store, accept=accept, reuse=True)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:

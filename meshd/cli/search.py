@@ -12,7 +12,7 @@ import typer
 from meshd.cli import background
 from meshd.cli.choices import Resources, choice, size_text
 from meshd.cli.common import Json, NodeUrl, StateDir, plain_table, show, state_dir, text_of, warn
-from meshd.cli.loaded import foreign_urls
+from meshd.cli.reach import foreign_urls
 from meshd.cli.run_model import Launch
 from meshd.errors import LocalError, UsageError
 from meshd.models.search import MAX_CHARS, SearchHit, followed_by, in_catalog, on_device, on_hub

@@ -12,7 +12,7 @@ import typer
 from meshd.cli import background, common
 from meshd.cli.choices import Resources, choice, size_text, weight_mb
 from meshd.cli.common import Json, NodeUrl, StateDir, state_dir, text_of
-from meshd.cli.loaded import foreign_urls, reach
+from meshd.cli.reach import foreign_urls, reach
 from meshd.cli.run_model import Launch
 from meshd.client import Client, RequestFailed
 from meshd.dtypes import DTYPES

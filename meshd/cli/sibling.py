@@ -7,10 +7,10 @@ from pathlib import Path
 import typer
 
 from meshd import config
-from meshd.cli import background, models
+from meshd.cli import background, pull
 from meshd.cli.choices import size_text
 from meshd.cli.common import warn
-from meshd.cli.loading import Document, models_of, present
+from meshd.cli.model_state import Document, models_of, present
 from meshd.election.budget import Footprint
 from meshd.errors import MeshdError
 from meshd.hosting.model import footprint_of, stored_sibling
@@ -37,7 +37,7 @@ def fetch_where_it_pays(name: str, peers: Document, status: Document, store: Mod
             ' Ctrl-C skips it now, and the setting draft = "off" for good',
             err=True,
         )
-        models.fetch(sibling.name, store, reuse=True)
+        pull.fetch(sibling.name, store, reuse=True)
     except MeshdError as error:
         warn(f"answers go without the guesses of {sibling.name}: {error.message}")
     except KeyboardInterrupt:
@@ -51,7 +51,7 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
     if name == "off" or is_hash_model(name):
         return None
     if name != "auto":
-        return footprint_of(LocalModel.stored(store.get(models.ensure(name, state)[0].name)))
+        return footprint_of(LocalModel.stored(store.get(pull.ensure(name, state)[0].name)))
     if devices < 2 or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
         return None
     if (found := stored_sibling(sibling, store)) is None:

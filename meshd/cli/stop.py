@@ -11,8 +11,8 @@ import typer
 from meshd.cli import background
 from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir
 from meshd.cli.install import reported
-from meshd.cli.loaded import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning, unlist
-from meshd.cli.loading import Document, models_of, own_model, present
+from meshd.cli.model_state import Document, models_of, own_model, present
+from meshd.cli.reach import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning, unlist
 from meshd.client import Client
 from meshd.doctor.finding import span
 from meshd.doctor.layers import absent

@@ -21,7 +21,7 @@ from meshd import __version__
 from meshd.cli import own_node
 from meshd.cli.common import StateDir, Timeout, everybody, state_dir
 from meshd.cli.lifecycle import UNNUMBERED, restart_own
-from meshd.cli.loading import Document, models_of, room_models
+from meshd.cli.model_state import Document, models_of, room_models
 from meshd.cli.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError

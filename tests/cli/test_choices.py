@@ -6,7 +6,7 @@ import pytest
 
 from meshd.cli.bring_up import _on_node
 from meshd.cli.choices import Resources, choices
-from meshd.cli.loading import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
+from meshd.cli.model_state import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
 from meshd.cli.stop import _left_behind
 
 

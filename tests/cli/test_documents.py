@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import models, run
+from meshd.cli import pull, run
 from tests.models.checkpoints import write_model
 
 
 def test_a_pull_shows_its_progress_beside_its_document(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(models, "can_record", lambda _dtype: False)
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
     folder, state = write_model(tmp_path / "tiny"), str(tmp_path / "state")
     assert run(["pull", str(folder), "--state-dir", state, "--json"]) == 0
     shown = capsys.readouterr()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import models, run
+from meshd.cli import pull, run
 from meshd.cli.plan import devices_of
 from meshd.election.capacity import lane_budget, weight_budget
 from meshd.election.settings import ElectionSettings
@@ -43,7 +43,7 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
 ) -> None:
     folder = write_model(tmp_path / "tiny")
     monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(models, "can_record", lambda _dtype: False)
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
     monkeypatch.setattr("meshd.models.pull.recognise", lambda name, **_: Source("folder", name, str(folder)))
     assert run(["plan", "tiny@int8", "--nodes", "2400", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"

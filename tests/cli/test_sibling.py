@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.cli import models, sibling
+from meshd.cli import pull, sibling
 from meshd.errors import LocalError
 from tests.doctor.documents import peer
 
@@ -26,7 +26,7 @@ def run_with(monkeypatch):
             fetched.append(wanted)
 
         fetched = []
-        monkeypatch.setattr(models, "fetch", fetch)
+        monkeypatch.setattr(pull, "fetch", fetch)
         me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
         own = {"draft": "auto", "offline": False, **settings}
         store = SimpleNamespace(names=lambda: [each.name for each in stored], find=lambda _name: stored[0])

@@ -133,7 +133,7 @@ def test_a_replacement_is_told_and_served_files_stay_until_they_are_released(
 ) -> None:
     former = store.get("My-Model")
     store.retain(former.path)
-    with mock.patch("meshd.cli.models.can_record", return_value=False):
+    with mock.patch("meshd.cli.pull.can_record", return_value=False):
         newer = write_model(tmp_path / "new/My-Model", config={**CONFIG, "edition": 2})
         assert run(["pull", str(newer), "--models-dir", str(store.root)]) == 0
     assert f"replaces the former My-Model ({former.spec.digest[:8]})" in capsys.readouterr().err

@@ -315,7 +315,7 @@ def test_wrong_usage_is_named(store, name, mixture, cause):
 
 
 def test_the_command_quantises_a_folder_under_a_name(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("meshd.cli.models.can_record", lambda _: False)
+    monkeypatch.setattr("meshd.cli.pull.can_record", lambda _: False)
     flags = ["--quantize", "Q8_0", "--name", "mine", "--state-dir", str(tmp_path), "--json"]
     assert run(["pull", str(checkpoint(tmp_path / "m")), *flags]) == 0
     said = json.loads(capsys.readouterr().out)

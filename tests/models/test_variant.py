@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.cli import models
+from meshd.cli import pull as pull_command
 from meshd.errors import ModelRefused, UsageError
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.models.digest import damaged_tensors, verify_small_files
@@ -18,7 +18,7 @@ OWN = "Q: {{ messages[0].content }}\nA:"
 
 @pytest.fixture(autouse=True)
 def without_qspec(monkeypatch):
-    monkeypatch.setattr(models, "can_record", lambda _dtype: False)
+    monkeypatch.setattr(pull_command, "can_record", lambda _dtype: False)
 
 
 def prompt_of(stored):
@@ -31,7 +31,7 @@ def prompt_of(stored):
     [(None, "ChatML is used"), ("{% for m in messages %}", "damaged"), ("llama3", "does not show the user's message")],
 )
 def test_a_pull_warns_of_a_template_that_cannot_chat(tmp_path, capsys, template, words):
-    models.fetch(str(changed_gguf(tmp_path / "m.gguf", chat_template=template)), ModelStore.under(tmp_path))
+    pull_command.fetch(str(changed_gguf(tmp_path / "m.gguf", chat_template=template)), ModelStore.under(tmp_path))
     told = capsys.readouterr().err
     assert words in told
     assert "--chat-template FILE" in told
@@ -40,7 +40,7 @@ def test_a_pull_warns_of_a_template_that_cannot_chat(tmp_path, capsys, template,
 def test_a_template_of_ones_own_cures_it(tmp_path, capsys):
     source = changed_gguf(tmp_path / "m.gguf", chat_template="{% if")
     (tmp_path / "own.jinja").write_bytes(OWN.replace("\n", "\r\n").encode("utf-8-sig"))
-    models.pull(str(source), stored_as="mine", chat_template=tmp_path / "own.jinja", state=tmp_path)
+    pull_command.pull(str(source), stored_as="mine", chat_template=tmp_path / "own.jinja", state=tmp_path)
     store = ModelStore.under(tmp_path)
     assert store.names() == ["mine"]
     assert prompt_of(store.get("mine")) == "Q: the\nA:"
@@ -50,7 +50,7 @@ def test_a_template_of_ones_own_cures_it(tmp_path, capsys):
 def test_a_template_of_ones_own_that_fails_stores_nothing(tmp_path):
     store = ModelStore.under(tmp_path)
     with pytest.raises(ModelRefused, match=r"--chat-template: .*damaged"):
-        models.fetch(str(changed_gguf(tmp_path / "m.gguf")), store, variant=Variant(template="{% if"))
+        pull_command.fetch(str(changed_gguf(tmp_path / "m.gguf")), store, variant=Variant(template="{% if"))
     assert store.names() == []
 
 

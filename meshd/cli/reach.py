@@ -12,7 +12,7 @@ import typer
 
 from meshd.cli import background
 from meshd.cli.common import api_key, state_dir, urls_of
-from meshd.cli.loading import Document
+from meshd.cli.model_state import Document
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError
 from meshd.identity.state_folder import holder_of

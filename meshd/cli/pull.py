@@ -12,8 +12,8 @@ import typer
 
 from meshd.cli import background
 from meshd.cli.common import Json, ModelsDir, StateDir, bars, state_dir, warn
-from meshd.cli.loaded import last_known_list
 from meshd.cli.qspec import can_record, record
+from meshd.cli.reach import last_known_list
 from meshd.config_parsers import layer_range
 from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election.capacity import uncut_note
