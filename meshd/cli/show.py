@@ -105,10 +105,10 @@ def _in_room(room: Client, typed: str) -> ModelFacts | None:
 
 
 def _elsewhere(found: FoundModel) -> ModelFacts:
+    from meshd.models.checkpoint import read_json
     from meshd.models.gguf.embedder import is_embedder
     from meshd.models.gguf.reader import open_gguf
     from meshd.models.spec import text_config
-    from meshd.models.tokenizer_json import read_json
 
     facts = ModelFacts(
         found.name, found.name, found.owner, _mb(found.size_bytes), None, None, found.can, engine=found.engine

@@ -27,7 +27,7 @@ from meshd.errors import ModelRefused, StateError, StoreFull
 from meshd.models import repair_log
 from meshd.models.checkpoint import QSPEC_FILE, read_header
 from meshd.models.digest import verify_small_files
-from meshd.models.files import FileLock, disk_errors, unless_rotten
+from meshd.models.files import FileLock, disk_errors, file_sha256, unless_rotten
 
 BACKUP_FILE: Final = "meshd-backup.zip"
 _SMALL: Final = (".json", ".jinja", ".txt")
@@ -63,7 +63,7 @@ def back_up(folder: Path) -> None:
                 table.sizes[name] = path.stat().st_size
                 content = _beginning(path, header_bytes)
             else:
-                table.files[name] = _sha256(path)
+                table.files[name] = file_sha256(path)
                 content = b"" if name == QSPEC_FILE else path.read_bytes()
             archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED, compresslevel=1)
     rest = json.dumps(asdict(table)).encode() + b"\n" + packed.getvalue()
@@ -76,7 +76,7 @@ def differs(folder: Path, names: Iterable[str]) -> bool:
         with (folder / BACKUP_FILE).open("rb") as file:
             file.readline(_TABLE_CAP_BYTES)
             files = json.loads(file.readline(_TABLE_CAP_BYTES))["files"]
-        return any(_sha256(folder / name) != files[name] for name in names)
+        return any(file_sha256(folder / name) != files[name] for name in names)
     except (OSError, ValueError, KeyError, TypeError):
         return (folder / BACKUP_FILE).is_file()
 
@@ -170,7 +170,7 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool) -> list[str]:
             sound = name == QSPEC_FILE or (name in backup.table.sizes and not lost_weights)
         elif name in backup.table.files:
             with unless_rotten():
-                sound = _sha256(path) == backup.table.files[name]
+                sound = file_sha256(path) == backup.table.files[name]
         elif path.stat().st_size == backup.table.sizes[name]:
             header = backup.archive.read(name)
             with unless_rotten():
@@ -198,11 +198,6 @@ def _is_weights(name: str) -> bool:
 def _beginning(path: Path, size: int) -> bytes:
     with path.open("rb") as file:
         return file.read(size)
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _write(path: Path, content: bytes) -> None:

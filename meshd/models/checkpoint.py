@@ -394,3 +394,8 @@ def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: C
                         raise ModelRefused(f"{tensor.file}: tensor {tensor.name!r} has values that are not finite")
                     left -= values.nbytes
         read_bytes(tensor.size_bytes)
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """A JSON object; an absent file is an empty one."""
+    return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}

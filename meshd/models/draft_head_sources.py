@@ -14,6 +14,7 @@ from typing import Final
 
 from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
+from meshd.models.checkpoint import read_json
 from meshd.models.gguf.architectures import SECTION, Metadata, layer_count
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tensor_types import TYPES
@@ -23,7 +24,6 @@ from meshd.models.manifest import SidecarRecord
 from meshd.models.names import plain_quantisation
 from meshd.models.sidecar_sources import SidecarSource, likeness, names_beside
 from meshd.models.sidecars import DRAFT_HEAD, record_of
-from meshd.models.tokenizer_json import read_json
 
 ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
 """Those whose head is one block of attention behind the final norm. Tests compare each with llama.cpp's own use of it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import os
 import sys
 import time
@@ -60,6 +61,12 @@ def forget_cached(path: Path, start: int = 0, length: int = 0) -> None:
 # cannot be created.
 
 _RETRY_S: Final = 0.1
+
+
+def file_sha256(path: Path) -> str:
+    """The hash of a whole file, in hexadecimal. Raises OSError."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 class FileLock:

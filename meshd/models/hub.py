@@ -30,7 +30,7 @@ from meshd.models.checkpoint import (
     parse_json_untrusted,
     unindexed_files,
 )
-from meshd.models.files import Progress
+from meshd.models.files import Progress, file_sha256
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_gguf_model
 from meshd.models.manifest import TOKENIZER_FILES
@@ -315,7 +315,7 @@ class HubRepository:
                 if report is not None:
                     report.at(file.tell())
         try:
-            self.require_intact(remote, _sha256(part))
+            self.require_intact(remote, file_sha256(part))
         except DamagedDownload:
             part.unlink()
             raise
@@ -466,11 +466,6 @@ def _read(path: Path) -> bytes:
     if path.stat().st_size > JSON_CAP_BYTES:
         raise ModelRefused(f"{path.name} is larger than {JSON_CAP_BYTES} bytes")
     return path.read_bytes()
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def error_line(error: Exception) -> str:

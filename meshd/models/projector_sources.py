@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
+from meshd.models.checkpoint import read_json
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.picture_input import why_no_pictures
 from meshd.models.gguf.reader import Gguf, open_gguf
@@ -21,7 +22,6 @@ from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector
 from meshd.models.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
 from meshd.models.sidecars import PROJECTOR, record_of
-from meshd.models.tokenizer_json import read_json
 
 _BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
 _HEADER_BYTES: Final = 1 << 20

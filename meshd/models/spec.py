@@ -27,6 +27,7 @@ from meshd.models.checkpoint import (
     parse_json_untrusted,
     read_capped,
     read_checkpoint,
+    read_json,
 )
 from meshd.models.files import disk_errors
 from meshd.models.gguf.architectures import (
@@ -352,10 +353,10 @@ class EndIds:
 
 def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
     """The union over config, text config, generation config and tokenizer config, or its older companion."""
-    parts = [config, text_config(config), _optional(path / "generation_config.json")]
+    parts = [config, text_config(config), read_json(path / "generation_config.json")]
     eos = {token for part in parts for token in _ids(part.get("eos_token_id"))}
     begins = [token for part in parts for token in _ids(part.get("bos_token_id"))]
-    tokenizer, older = (_optional(path / name) for name in ("tokenizer_config.json", "special_tokens_map.json"))
+    tokenizer, older = (read_json(path / name) for name in ("tokenizer_config.json", "special_tokens_map.json"))
 
     def named(key: str) -> list[int]:
         texts = _token_texts(tokenizer.get(key)) or _token_texts(older.get(key))
@@ -380,7 +381,7 @@ def _token_id(path: Path, tokenizer: Mapping[str, Any], text: str) -> list[int]:
         for key, entry in table.items():
             if isinstance(entry, dict) and entry.get("content") == text and key.isascii() and key.isdigit():
                 return [int(key)]
-    whole = _optional(path / "tokenizer.json")
+    whole = read_json(path / "tokenizer.json")
     added = whole.get("added_tokens")
     for entry in added if isinstance(added, list) else []:
         if isinstance(entry, dict) and entry.get("content") == text:
@@ -388,10 +389,6 @@ def _token_id(path: Path, tokenizer: Mapping[str, Any], text: str) -> list[int]:
     model = whole.get("model")
     vocab = model.get("vocab") if isinstance(model, dict) else None
     return _ids(vocab.get(text)) if isinstance(vocab, dict) else []
-
-
-def _optional(path: Path) -> dict[str, Any]:
-    return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
 
 
 def _ids(value: Any) -> list[int]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
+from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_json
 from meshd.models.gguf.tokenizer import LIBRARY_KEY, Json, added_token, tokenizer_files
 
 TOKENIZER_FILE: Final = "tokenizer.json"
@@ -144,11 +144,6 @@ def _with_added(pipeline: Json, folder: Path) -> Json:
     known = {token["content"] for token in pipeline["added_tokens"]}
     more = [added_token(_id(added[text]), text, special=False) for text in added if text not in known]
     return {**pipeline, "added_tokens": sorted([*pipeline["added_tokens"], *more], key=lambda token: token["id"])}
-
-
-def read_json(path: Path) -> dict[str, Any]:
-    """A JSON object; an absent file is an empty one."""
-    return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}
 
 
 def _id(value: Any) -> int:

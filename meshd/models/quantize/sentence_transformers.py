@@ -18,13 +18,21 @@ from tokenizers import Tokenizer
 from tokenizers.implementations import BertWordPieceTokenizer
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, SINGLE_FILE, TensorInfo, read_capped, read_checkpoint, read_header
+from meshd.models.checkpoint import (
+    JSON_CAP_BYTES,
+    SINGLE_FILE,
+    TensorInfo,
+    read_capped,
+    read_checkpoint,
+    read_header,
+    read_json,
+)
 from meshd.models.gguf.embedder import EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.tokenizer import Json
 from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import read_file_header, read_headers
 from meshd.models.quantize.conversion import count_in
-from meshd.models.tokenizer_json import TOKENIZER_FILE, read_json
+from meshd.models.tokenizer_json import TOKENIZER_FILE
 
 _MODULES_FILE: Final = "modules.json"
 _FOLDER: Final = re.compile(r"\w[\w.-]*", re.ASCII)
