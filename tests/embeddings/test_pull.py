@@ -91,6 +91,19 @@ def test_ids_are_those_of_the_folders_tokenizer_also_where_it_cuts(query, tmp_pa
         inputs_of(model, ["", "river " * 30], query and "a", 24, truncate=False)
 
 
+def test_a_gguf_gives_the_ids_of_berts_own_tokenizer(tmp_path):
+    model = pulled(tiny.bert_gguf(tmp_path / "file.gguf", pooling=1), tmp_path)
+    texts = [*tiny.TEXTS[:-1], "강", "x" * 101]  # llama.cpp keeps one letter of the syllable, and spells the long word
+    assert ids_in(inputs_of(model, texts)) == [tiny.tokenizer().encode(text).ids for text in texts]
+
+
+def test_a_text_without_spaces_is_cut_however_long_it_is(folder, tmp_path, monkeypatch):
+    for module in ("encoder", "inputs"):
+        monkeypatch.setattr(f"meshd.inference.text.worker.{module}.MAX_UNBROKEN_CHARS", 1000)
+    model = pulled(folder, tmp_path)
+    assert inputs_of(model, ["河" * 2000]) == inputs_of(model, ["河" * 30])
+
+
 @given(st.integers(0, 30), st.integers(0, 30), st.integers(2, 30))
 def test_the_longer_text_of_a_pair_is_cut_as_the_tokenizer_does_it(first, second, room):
     own = tiny.tokenizer()

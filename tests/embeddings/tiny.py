@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers,
 
 WIDTH, FEED, HEADS, LAYERS, POSITIONS = 32, 64, 2, 2, 64
 SPECIAL = ["[UNK]", "[PAD]", "[CLS]", "[SEP]"]
-LETTERS = string.ascii_lowercase + "рекаほん河"
+LETTERS = string.ascii_lowercase + "рекаほん河\u1100\u1161\u11bc"  # the last three spell 강
 VOCABULARY = [*SPECIAL, *LETTERS, *(f"##{letter}" for letter in LETTERS), "the", "river"]
 CLS, SEP = 2, 3
 TEXTS = ["The river", "a", "Река 河 ほん", "naïve [SEP] Café", "  ", "the quick brown fox jumps over the lazy dog " * 4]

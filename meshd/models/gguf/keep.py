@@ -30,6 +30,7 @@ from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
+from meshd.models.gguf.word_piece import word_piece_tokenizer
 from meshd.models.spec import dissect
 
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
@@ -74,6 +75,7 @@ def lay_out(
     if is_embedder(model.metadata):
         embedder = embedder or read_embedder(model.metadata, {tensor.name: tensor.shape for tensor in model.tensors})
         config |= {EMBEDDER_SECTION: msgspec.to_builtins(embedder), "max_position_embeddings": embedder.context}
+        tokenizer = tokenizer or word_piece_tokenizer(model.metadata)
     files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
     write_small_files(target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata)
     write_index(target, {name: file for file, names in files.items() for name in names})
@@ -147,7 +149,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
         **({"head_dim": size} if (size := metadata.get(f"{name}.attention.key_length")) else {}),
         SECTION: {
             "dtype": (dtype := max(sizes, key=lambda kind: (sizes[kind], kind))),
-            "quantization": _quantisation(metadata) or dtype,
+            "quantization": declared_quantisation(metadata) or dtype,
             "metadata": {
                 key: [model.types[key], _as_json(value)]
                 for key, value in metadata.items()
@@ -166,7 +168,7 @@ def _as_json(value: Any) -> Any:
     return str(value) if isinstance(value, float) and not isfinite(value) else value
 
 
-def _quantisation(metadata: Mapping[str, Any]) -> str | None:
+def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
     """The file's declared quantisation, such as Q4_K_M; None if absent or unknown."""
     import gguf  # noqa: PLC0415  brings numpy, which the daemon must not load
 

@@ -17,6 +17,7 @@ from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.messages import EncodeInputs
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.worker.encoder import MAX_UNBROKEN_CHARS
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.models.gguf.embedder import EmbedderSpec
 
@@ -83,7 +84,7 @@ class EmbedderText(TextModel):
 
     def _beginning(self, text: str, wanted: int, param: str) -> list[int]:
         """More than ``wanted`` ids of ``text``, or all of them."""
-        _, end = next(self._pieces(text, param), (0, 0))
+        _, end = next(self._pieces(text[:MAX_UNBROKEN_CHARS], param), (0, 0))
         ids = self._ids(text[:end], param=param)
         return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)
 
