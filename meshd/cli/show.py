@@ -17,8 +17,8 @@ from meshd.cli.run_model import Launch
 from meshd.client import Client, RequestFailed
 from meshd.dtypes import DTYPES
 from meshd.errors import LocalError, ModelNotFound
-from meshd.models.catalog import hub_names, row_of, sibling_of, title_of, with_quantisation
-from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, without_host
+from meshd.models.catalog import hub_names, row_of, seeing_form, sibling_of, title_of, with_quantisation
+from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
 from meshd.models.store import StoredModel
 from meshd.models.typed_names import label
 from meshd.vocabulary import MB
@@ -107,6 +107,7 @@ def _in_room(room: Client, typed: str) -> ModelFacts | None:
 def _elsewhere(found: FoundModel) -> ModelFacts:
     from meshd.models.checkpoint import read_json
     from meshd.models.gguf.embedder import is_embedder
+    from meshd.models.gguf.keep import declared_quantisation
     from meshd.models.gguf.reader import open_gguf
     from meshd.models.spec import text_config
 
@@ -120,7 +121,7 @@ def _elsewhere(found: FoundModel) -> ModelFacts:
     said = open_gguf(found.path).metadata
     return replace(
         facts,
-        quantization=quantisation_in(found.path.name),
+        quantization=quantisation_in(found.path.name) or declared_quantisation(said),
         context_length=said.get(f"{said.get('general.architecture')}.context_length"),
         capabilities=facts.capabilities or ["embedding" if is_embedder(said) else "completion"],
         license=said.get("general.license"),
@@ -128,16 +129,20 @@ def _elsewhere(found: FoundModel) -> ModelFacts:
 
 
 def _listed(typed: str, resources: Resources) -> ModelFacts | None:
-    row, other = with_quantisation(typed)
+    """What the catalog says of a short name, or of the full name that `meshd run` takes for one."""
+    full = seeing_form(typed)
+    short = short_name(full, [full]) or ""
+    meant = short if hub_names(short)[:1] == (full,) else typed
+    row, other = with_quantisation(meant)
     if row is None:
         return None
     context, can = row.context or None, row.capabilities
-    if row.checkpoint_mb and resources.engines == {"torch"} and not other:
+    if row.checkpoint_mb and resources.engines == {"torch"} and not other and meant == typed:
         facts = ModelFacts(typed, row.repository, "catalog", row.checkpoint_mb, "BF16", context, can, engine="torch")
     else:
         size_mb = row.gguf_mb if other in ("", row.quantisation) else None
         facts = ModelFacts(
-            typed, hub_names(typed)[0], "catalog", size_mb, other or row.quantisation or "F16", context, can
+            typed, hub_names(meant)[0], "catalog", size_mb, other or row.quantisation or "F16", context, can
         )
     return replace(facts, tried=row.tried)
 

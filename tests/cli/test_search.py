@@ -131,6 +131,8 @@ def test_show_knows_the_catalog_without_the_hub(meshd, hub):
     assert (facts["name"], facts["context_length"], facts["license"]) == ("llama3.1", 131072, "llama3.1")
     assert (facts["capabilities"], facts["draft"], facts["tried"]) == (["completion", "tools"], "llama3.2:1b", False)
     assert "not tried" in meshd("show", "nomic-embed-text").out
+    assert meshd("show", "sentence-transformers/all-MiniLM-L6-v2", "--json")["context_length"] == 256
+    assert "vision" in meshd("show", "HuggingFaceTB/SmolVLM-256M-Instruct", "--json")["capabilities"]
     assert not hub.asked
 
 
