@@ -8,7 +8,7 @@ So a checkpoint is a sequence without cells that no session needs at present. It
 
 Checkpoints are taken where a pass begins, so what follows one is computed in the same passes again. They are thinned so that the
 gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
-when the template leaves out the model's thinking.
+when the template leaves out the model's thinking. Where places are short, a running session takes them from the oldest others.
 
 A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
 pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`).
@@ -23,6 +23,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Protocol
 
 import numpy as np
@@ -51,9 +52,11 @@ class StateCheckpoint:
 
 
 class _Session(Protocol):
-    """``checkpoints`` are in the order of their positions. Sessions with a common prefix share them."""
+    """``checkpoints`` are in the order of their positions. Sessions with a common prefix share them. ``guesses_from`` is the
+    position of the first guess, if its latest pass had some."""
 
     checkpoints: list[StateCheckpoint]
+    guesses_from: int | None
 
 
 def checkpoint_for(
@@ -70,8 +73,16 @@ def checkpoint_for(
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
     """Without the brief ones that no session goes back to whose first ``final`` positions are right."""
-    anchor = max((each.position for each in checkpoints if each.position <= final), default=0)
-    return [each for each in checkpoints if not each.brief or each.position >= anchor]
+    ahead = _for_guesses(checkpoints, final)
+    return [each for each in checkpoints if not each.brief or each in ahead]
+
+
+def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
+    """Those to which a session goes back if the guess at position ``first``, or a later one, is wrong."""
+    if first is None:
+        return []
+    anchor = max((each.position for each in checkpoints if each.position <= first), default=0)
+    return [each for each in checkpoints if each.position >= anchor]
 
 
 @dataclass(slots=True)
@@ -159,7 +170,7 @@ class Sequences:
 
     def assign(self, session: _Session) -> int:
         """A number for a new session. Raises Busy."""
-        if not self._make_room(urgent=True):
+        if not self._make_room(self._for_session):
             raise Busy("this stage has no place for another session")
         number = self._lend(session)
         self._sessions[number] = session
@@ -173,7 +184,7 @@ class Sequences:
             return False
         if not checkpoint.brief and sum(not each.brief for each in held) >= MOST_CHECKPOINTS:
             _thin(held)
-        if not self._make_room(urgent=bool(checkpoint.turn)):
+        if not self._make_room(partial(self._for_checkpoint, session, checkpoint)):
             return False
         checkpoint.sequence = self._lend(checkpoint)
         held.append(checkpoint)
@@ -184,19 +195,33 @@ class Sequences:
         weakref.finalize(owner, self._released.append, number).atexit = False
         return number
 
-    def _make_room(self, *, urgent: bool) -> bool:
+    def _make_room(self, choose: Callable[[], StateCheckpoint | None]) -> bool:
         self.tidy()
-        while not self._free and self._evict(urgent=urgent):
+        while not self._free and self._evict(choose()):
             self.tidy()
         return bool(self._free)
 
-    def _evict(self, *, urgent: bool) -> bool:
-        """Thin the session that has most to spare. If none has any, what is ``urgent`` takes from the oldest session."""
-        sessions = [session for session in self._sessions.values() if session.checkpoints]
-        choice = max((expendable(session.checkpoints) for session in sessions), key=len, default=[])
-        if not choice and urgent and sessions:
-            choice = sessions[0].checkpoints[-1:]
-        for session in sessions:
-            if choice and choice[0] in session.checkpoints:
-                session.checkpoints.remove(choice[0])
-        return bool(choice)
+    def _evict(self, checkpoint: StateCheckpoint | None) -> bool:
+        for session in self._sessions.values():
+            if checkpoint in session.checkpoints:
+                session.checkpoints.remove(checkpoint)
+        return checkpoint is not None
+
+    def _for_session(self) -> StateCheckpoint | None:
+        sessions = list(self._sessions.values())
+        return self._least_needed(sessions) or next(
+            (each.checkpoints[-1] for each in sessions if each.checkpoints), None
+        )
+
+    def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
+        """A session gives up those of its own turn only for a guess or a later turn."""
+        others = [each for each in self._sessions.values() if each is not session]
+        return self._least_needed([*others, session] if checkpoint.turn or checkpoint.brief else others)
+
+    def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
+        """One of the session that has most to spare, else one of the first of ``givers``. None that a guess may need."""
+        sessions = list(self._sessions.values())
+        kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
+        spare = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
+        rest = (one for each in givers for one in reversed(each.checkpoints) if one not in kept)
+        return next(iter(max(spare, key=len, default=[]) or rest), None)

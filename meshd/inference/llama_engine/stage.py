@@ -103,6 +103,7 @@ class LlamaState:
         self.checkpoints: list[StateCheckpoint] = []
         self.window_checkpoints = WindowCheckpoints()
         self.guessed = GuessedRows()
+        self.guesses_from: int | None = None
         self.overshot = (
             False  # its recurrent state is beyond ``have``, until the next step computes it from a checkpoint
         )
@@ -641,6 +642,7 @@ class LlamaStage:
         """Before a pass: keep what its session needs to come back here. A checkpoint moves the session's state, which a batch
         must then gather, so there they are rarer."""
         state, guesses = item.state, item.start + item.n > item.final
+        state.guesses_from = item.final if guesses else None
         state.checkpoints = still_needed(state.checkpoints, min(item.final, item.start))
         spacing = ANSWER_SPACING if alone and item.start >= item.whole_prompt_len else PASS_ROWS
         self._checkpoint(

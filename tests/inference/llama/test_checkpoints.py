@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from meshd.inference.llama_engine.checkpoints import MOST_CHECKPOINTS, Sequences, checkpoint_for
+from meshd.inference.llama_engine.checkpoints import ANSWER_SPACING, MOST_CHECKPOINTS, Sequences, checkpoint_for
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.schedule import Schedule
 from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
@@ -84,6 +84,29 @@ def test_a_history_that_differs_near_the_end_of_an_answer_goes_back_little(stage
     assert state.have == 118
 
 
+def fill_with_conversations(stage):
+    """Ended ones, as the prefix cache keeps them, until they and their checkpoints have all places."""
+    states = [stage.state(ALL) for _ in range(10)]
+    for state in states:
+        for end in (2, 3):
+            compute(stage, state, IDS[:end], Schedule(2))
+    assert not stage._sequences._free
+    return states
+
+
+def test_an_answer_has_checkpoints_although_ended_conversations_have_taken_all_places(stage):
+    _ended, state = fill_with_conversations(stage), stage.state(ALL)
+    compute(stage, state, IDS[:10], Schedule(10))
+    for at in range(10, 50, 2):  # the second row is a wrong guess
+        for start, ids in ((at, IDS[at : at + 2]), (at + 2, IDS[500:501]), (at + 3, IDS[501:502])):
+            stage.step(ALL, [Item(state, start, len(ids), 1, 10, ids, final=at + 2)], logits=True)
+    for end in range(51, 90):
+        state.truncate(end - 1)
+        compute(stage, state, IDS[:end], Schedule(10))
+    state.truncate(88)
+    assert state.have > 88 - ANSWER_SPACING
+
+
 @pytest.mark.parametrize("width", [1, 4])
 def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
     """Three steps of ``width`` guesses are in flight behind each token, and any of the guesses is the first wrong one."""
@@ -110,7 +133,7 @@ def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
 
 class Reader:
     def __init__(self, sequences, prompt_len, end):
-        self.checkpoints = []
+        self.checkpoints, self.guesses_from = [], None
         sequences.assign(self)
         for start in sorted({*range(0, end, 64), prompt_len}):
             if checkpoint := checkpoint_for(self.checkpoints, start, prompt_len):
@@ -131,6 +154,6 @@ def test_a_long_text_keeps_the_end_of_its_prompt_and_spaces_the_rest():
 def test_checkpoints_give_way_to_sessions_and_those_of_old_sessions_first():
     sequences = Sequences(range(7), lambda _: None)
     readers = [Reader(sequences, 1000, 1500) for _ in range(3)]
-    assert [reader.positions for reader in readers] == [[], [960, 1000], [960, 1000]]
+    assert [reader.positions for reader in readers] == [[], [960], [960, 1000, 1472]]
     readers += [Reader(sequences, 1000, 1500) for _ in range(4)]
     assert not any(reader.checkpoints for reader in readers)
