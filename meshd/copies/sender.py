@@ -207,7 +207,11 @@ class CopySender:
                         one.due.set()
         if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
             behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
-            if behind > 0 and (one.hurried or one.spacing.due(behind, unread_rows=one.unread_rows)):
+            if one.unread_rows:
+                due = one.spacing.due_in_prompt(behind, one.unread_rows, engine.info.snapshot_bytes)
+            else:
+                due = one.spacing.due(behind)
+            if behind > 0 and (one.hurried or due):
                 await self._send_snapshot(engine, one)
 
     async def _send_rest(self, one: _Replicated) -> None:
@@ -246,12 +250,11 @@ class CopySender:
 
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
         """Bring all standbys to the recurrent state of one position."""
-        position, reading, one.hurried = MAX_POSITION, bool(one.unread_rows), False
+        position, one.hurried = MAX_POSITION, False
         one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
 
         async def put(standby: Hop, feed: _Feed, piece: bytes, at: int) -> None:
             await self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at)
-            one.spacing.size_bytes += len(piece)
 
         for standby, feed in list(one.feeds.items())[::-1]:
             path = self._paths[standby.node_id]
@@ -269,8 +272,8 @@ class CopySender:
                 while feed.have < position:
                     await self._advance(engine, one, standby, feed, position)
                 feed.snapshot_at = position
-        if not reading:
-            one.spacing.passed_rows = max(0, one.hop.final - position)
+        if (passed_rows := one.hop.final - max(position, one.hop.transcript.prompt_len)) >= 0:
+            one.spacing.passed_rows = passed_rows
 
     @contextmanager
     def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:

@@ -71,22 +71,37 @@ async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
         assert max(rows) <= 16
 
 
-def test_a_snapshot_sets_out_before_a_long_prompt_ends():
-    spacing = SnapshotSpacing(63 * MB, owed_ms=2000.0)
-    assert [spacing.due(behind, unread_rows=unread) for behind, unread in ((512, 300), (512, 100), (128, 100))] == [
-        False,
-        True,
-        False,
-    ]
+@pytest.mark.parametrize(
+    ("behind", "unread", "owed_ms", "due"),
+    [
+        (512, 100, 0.0, True),
+        (64, 100, 9000.0, False),
+        (1024, 3000, 9000.0, True),
+        (128, 3000, 1000.0, False),  # too little is at stake
+        (1024, 500, 9000.0, False),  # it would hold up the one for the answer
+    ],
+)
+def test_a_snapshot_sets_out_before_a_long_prompt_ends_and_finds_the_link_free(behind, unread, owed_ms, due):
+    assert SnapshotSpacing(owed_ms=owed_ms).due_in_prompt(behind, unread, 63 * MB) == due
 
 
 def test_a_slow_first_snapshot_is_followed_at_once():
-    assert SnapshotSpacing(63 * MB, passed_rows=85, fresh=True).due(85)
+    assert SnapshotSpacing(passed_rows=85, fresh=True).due(85)
 
 
 @pytest.mark.parametrize("travel_rows", [0, 10, 30, 100, 400])
 def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_its_time(travel_rows):
-    spacing = SnapshotSpacing(63 * MB, passed_rows=travel_rows)
+    spacing = SnapshotSpacing(passed_rows=travel_rows)
     period = next(rows for rows in range(1000) if spacing.due(rows))
     assert travel_rows <= period / 2
     assert period + travel_rows == max(REPLAY_ROWS, 3 * travel_rows)
+
+
+@pytest.mark.parametrize("travel_rows", [41, 50, 60])
+def test_a_link_that_can_just_bound_the_replay_rests_less(travel_rows):
+    period = next(rows for rows in range(1000) if SnapshotSpacing(passed_rows=travel_rows).due(rows))
+    assert travel_rows <= period <= 128 - travel_rows
+
+
+def test_an_answers_first_snapshot_leaves_time_for_its_way():
+    assert SnapshotSpacing().due(128 - 50)
