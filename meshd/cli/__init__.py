@@ -15,6 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from meshd.cli.failure import of_key, of_ours, of_system, tell, with_its_flag
+from meshd.system.imports import lasting_imports
 from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
 
@@ -77,9 +78,10 @@ def _make_outputs() -> None:
 def _command(argv: list[str]) -> int:
     if argv[:1] == ["start"]:
         return _start(argv[1:])  # the daemon must not carry typer and rich (tests/test_imports.py)
-    from meshd.cli import own_node
-    from meshd.cli.app import run_app
-    from meshd.client import NoEntry
+    with lasting_imports():
+        from meshd.cli import own_node
+        from meshd.cli.app import run_app
+        from meshd.client import NoEntry
 
     try:
         status = run_app(argv)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from meshd import system
 from meshd.inference.worker import messages, pages
 from meshd.inference.worker.process import serve
+from meshd.system.imports import lasting_imports
 
 if TYPE_CHECKING:
     from meshd.inference.torch_engine.arrays import ArrayStage
@@ -25,11 +26,12 @@ _KEPT_PRODUCTS = 48  # oneDNN primitives, 0.6 MB each; the default is 1024
 
 def load(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[ArrayStage, messages.Loaded]:
     """Load a torch stage."""
-    import torch  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
+    with lasting_imports():
+        import torch  # noqa: PLC0415  # seconds of import: heartbeats go on meanwhile
 
-    from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # the same
-    from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
-    from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
+        from meshd.inference.torch_engine.arrays import ArrayStage  # noqa: PLC0415  # the same
+        from meshd.inference.torch_engine.gpu_stage import GpuStage  # noqa: PLC0415  # the same
+        from meshd.inference.torch_engine.stage import TorchStage  # noqa: PLC0415  # the same
 
     make = partial(GpuStage, gpu=config.gpu) if config.gpu else TorchStage
     stage = make(

@@ -1,0 +1,21 @@
+"""Imports without the garbage collector, which takes a fifth of their time and finds next to nothing."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """For the large imports of a process's start. Later collections skip all that exists after them, also the one at exit."""
+    modules = len(sys.modules)
+    gc.disable()
+    try:
+        yield
+    finally:
+        if len(sys.modules) > modules:
+            gc.freeze()
+        gc.enable()
