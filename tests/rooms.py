@@ -27,6 +27,7 @@ FLAGS = ("--capacity-mb", "200")
 PROMPT = "Tell me a story about a lighthouse. " * 4
 HALVES = ("0..15", "15..30")
 PATIENCE_S = 120.0  # this device may be busy with anything; no test waits that long when all is well
+TORCH_PATIENCE_S = 600.0  # beside rooms of daemons, ten seconds of work have taken two minutes
 
 
 def expected(prompt: str, tokens: int) -> list[int]:

@@ -155,7 +155,8 @@ def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None 
 
 @contextmanager
 def client(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None) -> Iterator[httpx.Client]:
-    with served(rig, guards=guards, limits=limits) as url, httpx.Client(base_url=url, trust_env=False) as http:
+    plain = {"trust_env": False, "verify": False}  # loading certificates takes longer than most tests
+    with served(rig, guards=guards, limits=limits) as url, httpx.Client(base_url=url, **plain) as http:
         yield http
 
 

@@ -25,9 +25,9 @@ def test_penalties_never_leave_nobody(four_halves: LocalRoom) -> None:
                 strike=lambda _names, name=name: four_halves.freeze(name),  # type: ignore[misc]  # bound above
                 after=5,
                 route=["n1", name],
-                max_tokens=32,
+                max_tokens=64,
             )
-            assert seen.tokens == expected(PROMPT, 32)
+            assert seen.tokens == expected(PROMPT, 64)
             assert seen.final["recoveries"][0]["from"] == name
             four_halves.thaw(name)
             four_halves.wait(replicas=2, timeout_s=PATIENCE_S, at=["e0"])

@@ -19,6 +19,7 @@ from meshd.vocabulary import LayerRange, ModelSpec  # noqa: E402
 from tests.chain.worker_room import WorkerRoom, worker_room  # noqa: E402
 from tests.fakes.drafts import ScriptedDrafts  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
+from tests.rooms import TORCH_PATIENCE_S  # noqa: E402
 
 pytestmark = pytest.mark.torch
 
@@ -45,7 +46,7 @@ async def check(room: WorkerRoom, prompt: tuple[int, ...], sampling: Sampling) -
 
 def within(test: Callable[[], Awaitable[None]]) -> None:
     async def bounded() -> None:
-        with trio.fail_after(240):
+        with trio.fail_after(TORCH_PATIENCE_S):
             await test()
 
     trio.run(bounded)

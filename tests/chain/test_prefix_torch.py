@@ -23,6 +23,7 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId  # noqa: E402
 from tests.chain.test_turns_engines import chat  # noqa: E402
 from tests.chain.worker_room import OPTIONS, worker_room  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
+from tests.rooms import TORCH_PATIENCE_S  # noqa: E402
 
 pytestmark = pytest.mark.torch
 
@@ -97,7 +98,7 @@ def test_warm_equals_cold(tmp_path: Path) -> None:
                 assert out.finished.cached_tokens == 0
 
     async def bounded() -> None:
-        with trio.fail_after(240):
+        with trio.fail_after(TORCH_PATIENCE_S):
             await scenario()
             await off()
 

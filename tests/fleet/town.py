@@ -18,7 +18,7 @@ from typing import Any
 import httpx
 
 from meshd.cli.chaos.netlab import NetLab
-from tests.fleet.numbers import FLAGS, MODEL
+from tests.fleet.numbers import FLAGS, SLOW_MODEL
 from tests.netlab.machine import Machine, site_packages
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -62,7 +62,7 @@ class Town:
     def equip(self, *hosts: Machine, expect: int = 0) -> dict[str, Any]:
         """Equip with all options. Other commands rely on their being remembered."""
         how = ["--wheels", str(self.wheels), "--system-site-packages", "-i", "/root/key"]
-        return self.command(*hosts, *how, "--model", MODEL, f"--flags={FLAGS}", expect=expect)
+        return self.command(*hosts, *how, "--model", SLOW_MODEL, f"--flags={FLAGS}", expect=expect)
 
     def get(self, path: str, host: Machine) -> Any:
         """A document of a host's daemon, asked there; None while it does not answer."""

@@ -18,6 +18,7 @@ from meshd.inference.engine import Choice, Run, Sampling  # noqa: E402
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions  # noqa: E402
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
+from tests.rooms import TORCH_PATIENCE_S  # noqa: E402
 
 pytestmark = pytest.mark.torch
 
@@ -121,7 +122,7 @@ def test_a_worker_from_load_to_end(tmp_path: Path) -> None:
     parts: list[float] = []
 
     async def scenario() -> None:
-        with trio.fail_after(120):
+        with trio.fail_after(TORCH_PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 engine = await WorkerEngine.spawn(
                     nursery, tmp_path, SPEC, WHOLE, generation=1, log=log.append, options=OPTIONS, progress=parts.append
@@ -141,7 +142,7 @@ def test_a_worker_from_load_to_end(tmp_path: Path) -> None:
 
 def test_a_folder_without_a_model_is_refused(tmp_path: Path) -> None:
     async def scenario() -> None:
-        with trio.fail_after(60):
+        with trio.fail_after(TORCH_PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 with pytest.raises(ModelRefused):
                     await WorkerEngine.spawn(nursery, tmp_path, SPEC, WHOLE, generation=1, log=print)
@@ -156,7 +157,7 @@ def test_smollm2_knows_a_capital(smollm2: Path) -> None:
     prompt = [504, 3575, 282, 4649, 314]
 
     async def scenario() -> None:
-        with trio.fail_after(120):
+        with trio.fail_after(TORCH_PATIENCE_S):
             async with trio.open_nursery() as nursery:
                 engine = await WorkerEngine.spawn(
                     nursery, smollm2, spec, layers, generation=1, log=print, options=OPTIONS

@@ -14,15 +14,13 @@ from meshd.inference.torch_engine import linears
 pytestmark = pytest.mark.torch
 
 HERE = Path(__file__).parent
-CONCERNED = {
-    "fused": ["test_fused.py"],
-    "deterministic": ["test_deterministic.py"],
-    "models": [
-        "test_smollm2.py::test_w29_two_stages_answer_as_transformers_does",
-        "test_smollm2.py::test_weights_are_pages_of_the_file",
-        "test_architectures.py::test_weights_that_are_used_without_their_linear_stay",
-    ],
-}
+CONCERNED = [
+    "test_fused.py",
+    "test_deterministic.py",
+    "test_smollm2.py::test_w29_two_stages_answer_as_transformers_does",
+    "test_smollm2.py::test_weights_are_pages_of_the_file",
+    "test_architectures.py::test_weights_that_are_used_without_their_linear_stay",
+]
 # ATen, oneDNN and MKL each choose their kernels for themselves.
 AVX2 = {"ATEN_CPU_CAPABILITY": "avx2", "ONEDNN_MAX_CPU_ISA": "AVX2", "MKL_ENABLE_INSTRUCTIONS": "AVX2"}
 RUN = """
@@ -33,11 +31,10 @@ sys.exit(failed or ("the instruction set was not lowered" if linears.prepacks() 
 """
 
 
-@pytest.mark.parametrize("tests", CONCERNED.values(), ids=CONCERNED)
-def test_with_avx2_alone(tests: list[str]) -> None:
+def test_with_avx2_alone() -> None:
     if not linears.prepacks():
         pytest.skip("this processor is such a one, and the tests themselves ran on it")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | AVX2
-    command = [sys.executable, "-c", RUN, "-q", "-n", "0", *(str(HERE / test) for test in tests)]
+    command = [sys.executable, "-c", RUN, "-q", "-n", "0", *(str(HERE / test) for test in CONCERNED)]
     done = subprocess.run(command, env=environment, cwd=HERE.parents[2], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
