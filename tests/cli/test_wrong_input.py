@@ -154,12 +154,11 @@ def test_a_missing_engine_is_named_before_the_download(refusal, model, extras, c
     assert cure in refusal(f"run {model}", extras)
 
 
-def test_an_unreachable_hub_is_one_warning_and_one_error(tmp_path, monkeypatch, capsys):
+def test_an_unreachable_hub_is_one_error_at_once(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("HF_ENDPOINT", "http://127.0.0.1:1")
-    monkeypatch.setattr("time.sleep", lambda _: None)
+    monkeypatch.setattr("time.sleep", pytest.fail)
     assert run(["pull", "org/name", "--state-dir", str(tmp_path)]) == 1
-    warning, error = capsys.readouterr().err.splitlines()
-    assert "trying again" in warning
+    (error,) = capsys.readouterr().err.splitlines()
     assert "online" in error
 
 
