@@ -14,11 +14,12 @@ from typing import Annotated, Any, Final
 import typer
 
 from meshd.cli import own_node
-from meshd.cli.common import Url, connect, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
+from meshd.cli.common import Url, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
 from meshd.cli.failure import tell
 from meshd.cli.pictures import sees, with_pictures
-from meshd.client import DEFAULT_URL, Client, Piece, RequestFailed
+from meshd.cli.reach import connect, default_url
+from meshd.client import Client, Piece, RequestFailed
 from meshd.client.answer import Content, Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
 from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
@@ -113,7 +114,7 @@ def _connect(url: Sequence[str] | None) -> tuple[Client, str | None]:
     if url:
         return connect(url), None
     folder = state_dir(None)
-    return connect_with_fallbacks(own_node.url_for_asking(folder) or DEFAULT_URL, folder)
+    return connect_with_fallbacks(own_node.url_for_asking(folder) or default_url(), folder)
 
 
 def opening(system: str | None) -> list[Message]:

@@ -21,8 +21,9 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from meshd.cli.common import Json, Url, connect, console, everybody
+from meshd.cli.common import Json, Url, console, everybody
 from meshd.cli.conversation import MAX_TOKENS
+from meshd.cli.reach import connect
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
 

@@ -32,7 +32,7 @@ from rich.segment import Segment
 from rich.table import Column, Table
 
 from meshd import user_text
-from meshd.client import DEFAULT_URL, Client
+from meshd.client import Client
 from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
 from meshd.config import default_state_dir, is_there
@@ -49,7 +49,7 @@ Url = Annotated[
         "--url",
         envvar="MESHD_URL",
         metavar="URL",
-        help=f"The node to ask; give several, and the next one is tried. [default: {DEFAULT_URL}]",
+        help="The node to ask; give several, and the next one is tried. [default: this device's node]",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
@@ -140,11 +140,6 @@ def state_dir(given: Path | None) -> Path:
         raise UsageError(f"--state-dir: '{named}': {error}") from None
 
 
-def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
-    """A client for the room, with the key from MESHD_API_KEY or the mesh key of this device."""
-    return Client(urls_of(urls, flag), key=api_key(state_dir(None)), timeout_s=timeout_s)
-
-
 def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | None]:
     """Return a client that starts at this device's node and fails over to the peers that this node reports.
 
@@ -171,9 +166,9 @@ def _is_fallback(peer: Mapping[str, Any]) -> bool:
     return mesh.is_loopback or not http.is_loopback
 
 
-def urls_of(given: Iterable[str] | None, flag: str = "--url") -> list[str]:
+def urls_of(given: Iterable[str], flag: str = "--url") -> list[str]:
     """Return a flag's addresses as URLs. Raises UsageError naming the flag."""
-    found = [part for url in given or [DEFAULT_URL] for part in url.replace(",", " ").split()]
+    found = [part for url in given for part in url.replace(",", " ").split()]
     if not found:  # probably an empty variable in a script, so do not default to the local node
         raise UsageError(f"{flag}: no address given")
     found = [re.sub(r"^(https?)(:/+|//+)", r"\1://", url, flags=re.IGNORECASE) for url in found]  # http:/n1, http//n1

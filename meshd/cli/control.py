@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli.common import Timeout, Url, connect
+from meshd.cli.common import Timeout, Url
+from meshd.cli.reach import connect
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
 

@@ -20,7 +20,8 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshd.cli import speed
-from meshd.cli.common import Json, Url, connect, console
+from meshd.cli.common import Json, Url, console
+from meshd.cli.reach import connect
 from meshd.cli.tables import headline
 from meshd.doctor.diagnosis import diagnose
 from meshd.doctor.finding import Documents, Finding, Probe, span
@@ -81,7 +82,8 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     for finding in found:
         lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
         lines.append(Text(f"  {finding.remedy}"))
-        lines.append(Text(f"  $ {finding.command}", style="bold"))
+        if f"`{finding.command}`" not in finding.remedy:  # else the remedy says on which device to run it
+            lines.append(Text(f"  $ {finding.command}", style="bold"))
     if not found:
         lines.append(Text("nothing is wrong", style="green"))
     lines.append(Text("\nwhat if a node dies"))

@@ -14,10 +14,9 @@ import typer
 
 from meshd import __version__
 from meshd.cli import background, own_node
-from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir
+from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, warn
 from meshd.cli.install import reported
-from meshd.cli.model_state import models_of, present
-from meshd.cli.reach import foreign_urls
+from meshd.cli.reach import foreign_urls, held_only_here, kept, returning
 from meshd.cli.restart import restart as restart_node
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound, NotReady, UsageError
@@ -112,7 +111,8 @@ def restart(url: NodeUrl = None, state: StateDir = None) -> None:
         own_node.ensure(folder)
     else:
         restart_own(folder)
-    typer.echo("the node runs")
+    names = "" if foreign else ", ".join([*kept(folder), *returning(folder)])
+    typer.echo("the node runs" + (f", and brings back {names}" if names else ""))
 
 
 def restart_own(folder: Path) -> None:
@@ -146,24 +146,11 @@ def leave(state: StateDir = None) -> None:
     with reported():
         if service is not None:
             service.check_rights()
-        _warn_of_gaps(folder)
+        if layers := held_only_here(folder):
+            warn(f"only this device holds layers {layers}; `meshd doctor` in the room shows what it lacks")
         if service is not None:
             service.uninstall()
     background.stop(folder)
     forget_room(folder, key)
     at_boot = ", and no longer starts at boot" if service else ""
     typer.echo(f"this device has left the room{at_boot}; its models stay, and `meshd join LINK` brings it back")
-
-
-def _warn_of_gaps(folder: Path) -> None:
-    from meshd.fleet.rolling import alone_with
-
-    if background.status(folder) is None:
-        return
-    with own_node.ensure(folder).client() as room:
-        peers = room.get("/mesh/peers")
-    if len(present(peers)) > 1 and models_of(peers["self"]) and (alone := alone_with(peers["self"], peers["peers"])):
-        typer.echo(
-            f"meshd: warning: only this device holds layers {', '.join(alone)}; `meshd doctor` in the room shows what it lacks",
-            err=True,
-        )

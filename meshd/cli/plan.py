@@ -15,10 +15,10 @@ from rich.table import Table
 
 from meshd import config, device, user_text
 from meshd.cli import sibling, speed
-from meshd.cli.common import Json, NodeUrl, StateDir, connect, console, everybody, state_dir
+from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody, state_dir
 from meshd.cli.model_state import present
 from meshd.cli.pull import ensure
-from meshd.cli.reach import foreign_urls, listed_in, reach
+from meshd.cli.reach import connect, foreign_urls, listed_in, reach
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.budget import Footprint
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,12 +12,25 @@ import typer
 
 from meshd.cli import background
 from meshd.cli.common import api_key, state_dir, urls_of
-from meshd.cli.model_state import Document
-from meshd.client import Client, NoEntry, RequestFailed
+from meshd.cli.model_state import Document, present
+from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError
 from meshd.identity.state_folder import holder_of
 
 NO_NODE: Final = "no node runs on this device"
+
+
+def default_url() -> str:
+    """Where this device's node answers, or would. With settings that give no address, the usual port."""
+    with suppress(MeshdError):
+        if urlsplit(own := background.own_url(state_dir(None))).port:
+            return own
+    return DEFAULT_URL
+
+
+def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
+    """A client for those nodes, else for this device's. Its key is MESHD_API_KEY, or comes from this device's mesh key."""
+    return Client(urls_of(urls or [default_url()], flag), key=api_key(state_dir(None)), timeout_s=timeout_s)
 
 
 def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:
@@ -91,6 +104,16 @@ def unlist(room: Client, model: str, *, delete: bool = False) -> str:
     if done["unreached"]:
         typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
     return str(done["model"])
+
+
+def held_only_here(folder: Path) -> str:
+    """The layers that the other nodes would lack without the folder's node; "" if there are none, or no other nodes."""
+    from meshd.fleet.rolling import alone_with
+
+    peers = background.get(folder, "/mesh/peers")
+    if not (peers and peers["self"] and len(present(peers)) > 1):
+        return ""
+    return ", ".join(alone_with(peers["self"], peers["peers"]))
 
 
 def kept(folder: Path) -> dict[str, bool]:

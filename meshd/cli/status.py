@@ -25,7 +25,7 @@ def status_summary(status: Document, findings: Sequence[Document] = (), capacity
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
-        *((each["severity"], f"{each['text']}; {each['remedy']}: `{each['command']}`") for each in stops),
+        *((each["severity"], _advice(each)) for each in stops),
         *(("warning", warning) for warning in status.get("warnings", ())),
     ]
     if str(beacon := status.get("beacon")).startswith("unavailable"):
@@ -38,13 +38,20 @@ def status_summary(status: Document, findings: Sequence[Document] = (), capacity
     return table
 
 
+def _advice(finding: Document) -> str:
+    said, command = f"{finding['text']}; {finding['remedy']}", f"`{finding['command']}`"
+    return said if command in said else f"{said}: {command}"
+
+
 def _node(status: Document, *, answers: bool) -> str:
-    return _listed(
-        f"{status['name']} is {_state(status)}",
-        not answers and status["state"] == "ready" and "but a model cannot answer",
+    state = f"{status['name']} is {_state(status)}"
+    facts = _listed(
         status.get("version") and f"meshd {status['version']}",
         status.get("uptime_s") and f"up for {_duration(status['uptime_s'])}",
     )
+    if not answers and status["state"] == "ready":
+        return f"{state}, but a model cannot answer" + (facts and f" ({facts})")
+    return _listed(state, facts)
 
 
 def _state(of: Document) -> str:
@@ -79,7 +86,7 @@ def _memory(status: Document, capacity_mb: int) -> str:
     free, total = status.get("ram_free_mb", 0) / 1024, status.get("ram_total_mb", 0) / 1024
     return _listed(
         f"{free:.1f} of {total:.1f} GB free" if total else "not measured yet",
-        capacity_mb and f"models may take {capacity_mb} MB (capacity_mb)",
+        capacity_mb and f"models may take {capacity_mb} MB with their conversations (capacity_mb)",
         status.get("kv_total_mb") and f"conversations use {status.get('kv_used_mb', 0)} of {status['kv_total_mb']} MB",
     )
 

@@ -9,10 +9,21 @@ from typing import Annotated
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir
+from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir, warn
 from meshd.cli.install import reported
 from meshd.cli.model_state import Document, models_of, own_model, present
-from meshd.cli.reach import NO_NODE, foreign_urls, kept, listed_in, no_node_hint, order, reach, returning, unlist
+from meshd.cli.reach import (
+    NO_NODE,
+    foreign_urls,
+    held_only_here,
+    kept,
+    listed_in,
+    no_node_hint,
+    order,
+    reach,
+    returning,
+    unlist,
+)
 from meshd.client import Client
 from meshd.doctor.finding import span
 from meshd.doctor.layers import absent
@@ -109,6 +120,11 @@ def _unlist(room: Client, model: str) -> None:
 
 def _end_node(folder: Path) -> str:
     runs, service = holder_of(folder) is not None, controlled(folder)
+    if layers := held_only_here(folder):
+        warn(
+            f"only this device holds layers {layers}. Unless others have the memory to take them over, the room cannot"
+            " answer until `meshd restart` is run here"
+        )
     if service is not None:  # it would start the node again
         with reported():
             service.stop()

@@ -12,7 +12,8 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.cli.common import Json, Url, Watch, connect, everybody, show
+from meshd.cli.common import Json, Url, Watch, everybody, show
+from meshd.cli.reach import connect
 from meshd.cli.status import status_summary
 from meshd.doctor.layers import absent, summary
 
@@ -26,7 +27,10 @@ HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 def peers(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
     """The nodes of the room: state, layers, speed, memory.
 
-    Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none."""
+    Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none.
+    Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
+    tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
+    Free: the device's free memory, whatever meshd may take of it."""
     with connect(url, timeout_s=10) as room:
         show(lambda: room.get("/mesh/peers"), peers_table, as_json=as_json, watch=watch)
 
@@ -56,7 +60,10 @@ def hive(
 
 
 def routes(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
-    """The routes that this node uses: measured speed, and the share of requests that each gets."""
+    """The routes that this node uses: measured speed, and the share of requests that each gets.
+
+    A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
+    "expected" what its nodes promise. "of best" compares it with the fastest route."""
     with connect(url, timeout_s=10) as room:
         show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
@@ -158,6 +165,8 @@ def hive_table(document: Mapping[str, Any]) -> RenderableType:
     for start, end, replicas in document["stages"]:
         table.add_row(f"{start}..{end}", str(replicas))
     notes = [f"missing {_layers(pair)}" for pair in absent(document)]
+    if gone := document.get("gone"):
+        notes.append(f"{gone['text']}: {gone['remedy']}")
     notes += [f"{_layers(single)} only on {single[2]}" for single in document["single"]]
     notes += [
         f"{load['name']} is loading {_layers(load['layers'])} ({load['progress']:.0%})" for load in document["loading"]
@@ -174,7 +183,7 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
     """Render a table per model with a row per route."""
     tables: list[RenderableType] = []
     for model, entry in document["models"].items():
-        table = Table(title=f"{model}, epoch {entry['epoch']}", box=None, pad_edge=False, title_justify="left")
+        table = Table(title=model, box=None, pad_edge=False, title_justify="left")
         for heading in ("route", "status", "tok/s", "expected", "of best", "share", "samples"):
             table.add_column(heading)
         for arm in entry["candidates"]:

@@ -113,7 +113,7 @@ def test_a_chat_continues_at_a_peer_unless_a_url_is_given(named, monkeypatch):
 
         monkeypatch.setenv("MESHD_API_KEY", key)
         monkeypatch.setenv("MESHD_URL", own_url if named else "")
-        monkeypatch.setattr("meshd.cli.ask.DEFAULT_URL", own_url)
+        monkeypatch.setattr("meshd.cli.ask.default_url", lambda: own_url)
         monkeypatch.setattr("meshd.cli.ask._next_message", messages().__next__)
         assert run(["chat", "--max-tokens", "3"]) == int(named)
     assert (len(own.chain.requests), len(other.chain.requests)) == (1, int(not named))

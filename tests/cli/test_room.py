@@ -57,11 +57,13 @@ def test_an_empty_address_is_not_this_device(command: list[str], capsys: pytest.
     assert capsys.readouterr().err == f"meshd: {command[1]}: no address given\n"
 
 
-def test_an_empty_variable_is_none(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("command", ["peers", "hive", "routes", "status", "doctor", "drain"])
+def test_with_an_empty_variable_commands_ask_the_node_of_the_state_folder(command, tmp_path, monkeypatch, capsys):
+    (tmp_path / "meshd.toml").write_text('http = "127.0.0.1:9"')
     monkeypatch.setenv("MESHD_URL", "")
-    monkeypatch.setattr("meshd.cli.common.DEFAULT_URL", "http://127.0.0.1:9")
-    assert run(["peers"]) == 1
-    assert "http://127.0.0.1:9: " in capsys.readouterr().err
+    monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path))
+    assert run([command]) == 1
+    assert "(http://127.0.0.1:9) is stopped" in capsys.readouterr().err
 
 
 def test_the_flag_that_holds_no_address_is_named(capsys: pytest.CaptureFixture[str]) -> None:

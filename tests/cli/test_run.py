@@ -187,7 +187,8 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
     for store in stores:
         pull(str(source), store, record=lambda _folder: None)
     with background.start(Path("one")).client() as room:
-        background.start(Path("two"), ["--join", room.get("/status")["mesh"], "--name", "two"])
+        Path("two/meshd.toml").write_text(f'name = "two"\njoin = "{room.get("/status")["mesh"]}"', encoding="utf-8")
+        background.start(Path("two"))
         until(lambda: room.get("/mesh/peers")["peers"], "the nodes have met")
         assert "what two may have of a stays there" in meshd("rm", "a").err
         until(lambda: room.get("/v1/models")["data"], "the model of two is known")
@@ -201,6 +202,9 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
     declined = meshd("stop", "hash:2", stdin=b"n\n")
     assert "Stop it in the whole room?" in declined.err
     assert "it still runs on two" in declined.err
+    assert "only this device holds layers 0..2 of hash:2" in meshd("stop", "--state-dir", "two").err
+    assert "brings back hash:2" in meshd("restart", "--state-dir", "two").out
+    until(lambda: any(row["nodes"] for row in meshd("ps", "--json")), "two holds it again")
     assert "?" not in meshd("stop", "hash:2", "--here", status=1).err
     assert "took hash:2 off the room's list" in meshd("stop", "hash:2", stdin=b"\n").out
     until(lambda: not meshd("ps", "--json"), "no node has it")
