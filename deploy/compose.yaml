@@ -28,7 +28,7 @@ x-settings: &settings
   MESHD_JOIN: n1:8091,n2:8091 # its own name among them does no harm
 
 services:
-  # The room's key, made once, kept in a volume that the nodes can only read.
+  # The mesh key, made once, kept in a volume that the nodes can only read.
   key:
     image: meshd
     build:

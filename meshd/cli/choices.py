@@ -110,7 +110,8 @@ def require_download(resources: Resources, name: str, gguf: bool, size_bytes: in
         where = "this device" if resources.room_mb == resources.device_mb else "the room"
         mb = -(-size_bytes // MB)
         raise DoesNotFit(
-            f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)}, so it is"
+            f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)} of weights beside"
+            " its conversations, so it is"
             f" {size_text(mb - resources.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
             f" `meshd pull {name}` stores it anyway"
         )

@@ -78,7 +78,7 @@ def invite(
     else:
         _show(made)
         if not (ask_only or url) and background.is_plain(folder) and installed(folder) is None:
-            typer.echo("For this device to return after a power cut too: meshd service install --user", err=True)
+            typer.echo("To start this device's node at every boot: meshd service install --user", err=True)
 
 
 def _ttl_s(text: str) -> float:
@@ -188,7 +188,7 @@ def join(
             f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
             f" {invited.http.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
         )
-    typer.echo(f"in the room with {', '.join(names)}; `meshd chat` asks it, `meshd stop` ends this device's node")
+    typer.echo(f"in the room with {', '.join(names)}; `meshd run` offers models, `meshd stop` ends this device's node")
 
 
 def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:

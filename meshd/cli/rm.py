@@ -90,6 +90,8 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
         store.remove(meant)
     freed = _freed(size_bytes, weights_mb) if model and not model.path.exists() else "0 MB freed"
     typer.echo(f"removed {meant} from the room; on this device {freed}")
+    if others := _neighbours(state):
+        typer.echo(f"its files on {', '.join(others)} are deleted too, unless a device's settings name the model")
 
 
 def _remove_here(meant: str, store: ModelStore, state: Path) -> None:

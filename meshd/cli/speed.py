@@ -44,8 +44,8 @@ def words(found: Speedup | None) -> list[str]:
     """The lines that follow a mention of one more device."""
     if found is None:
         return [
-            "one answer: no faster. Devices can only speed it up if each holds the whole model and computes on its CPU.",
-            "The model must also be a GGUF, and not a recurrent one such as Mamba.",
+            "one answer: no faster; the device would add memory, or a replica",
+            "(devices add speed only if each runs the whole model on its CPU, as a GGUF without recurrent layers)",
         ]
     drafts = f", if a draft model is right {USUAL_CHANCE * 100:.0f} % of the time"
     return [

@@ -74,6 +74,11 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
     if state.startswith("unavailable"):
         remedy = "name one node of the room at the start; mDNS is not needed then"
         yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
+    elif documents.peers:  # they found each other once, so the network's set-up is not at fault
+        names = tuple(str(peer["name"]) for peer in documents.peers)
+        text = f"this node is alone: all others have died or left ({', '.join(names)})"
+        remedy = "switch them on. If they are running, check this device's own connection"
+        yield Finding("peers_gone", "warning", text, remedy, shell("meshd", "peers"), names)
     elif _is_loopback(documents.me):
         text = "this node listens on loopback only, so no other device can find it"
         if documents.status.get("mesh_ids"):
@@ -84,11 +89,6 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
             remedy = "it has no mesh key: invite a device, which makes one, or join a room with meshd join LINK"
             command = shell("meshd", "invite")
         yield Finding("loopback_only", "warning", text, remedy, command)
-    elif documents.peers:  # they found each other once, so multicast is not at fault
-        names = tuple(str(peer["name"]) for peer in documents.peers)
-        text = f"this node is alone: all others have died or left ({', '.join(names)})"
-        remedy = "switch them on. If they are running, check this device's own connection"
-        yield Finding("peers_gone", "warning", text, remedy, shell("meshd", "peers"), names)
     else:
         text = f"this node hears no peers (mDNS: {state}); many access points silently drop multicast"
         remedy = "name one node of the room at the start"

@@ -246,7 +246,11 @@ def _obtainable(source: Source, store: ModelStore, warn: Callable[[str], None]) 
                 repository.describe("README.md")
                 repository.choose_gguf(source.tag)
         except (ModelNotFound, ModelRefused) as error:
-            warn(f"{source.name} cannot be had, so its checkpoint is quantised here ({error.message})")
+            cause = error.message.partition(". ")[0]  # its advice is not needed
+            warn(
+                f"{source.name} cannot be had ({cause}). That does no harm: meshd takes the makers' larger checkpoint instead,"
+                " and quantises it while it downloads"
+            )
         else:
             return source
     return replace(source, name=name, place=source.checkpoint, tag="", mixture=source.tag)

@@ -282,9 +282,7 @@ def state_of(held: StageState, *, draining: str, named: bool, found: bool, pinne
         return ("starting" if not why or why.startswith("fetching") else "failed"), why or LOOKING
     if found and pinned:
         return "starting", why
-    return "observer", why or (
-        "holds no layers yet" if found else "no model named (--model NAME), and none in the room yet"
-    )
+    return "observer", why or ("holds no layers yet" if found else "has no model to serve yet")
 
 
 def settled(state: str, reason: str, *, expects: bool) -> bool:
