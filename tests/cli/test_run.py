@@ -202,6 +202,7 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
     declined = meshd("stop", "hash:2", stdin=b"n\n")
     assert "Stop it in the whole room?" in declined.err
     assert "it still runs on two" in declined.err
+    until(lambda: meshd("ps", "--json", "--state-dir", "two")[0]["nodes"] == ["two"], "two has heard of it")
     assert "only this device holds layers 0..2 of hash:2" in meshd("stop", "--state-dir", "two").err
     assert "brings back hash:2" in meshd("restart", "--state-dir", "two").out
     until(lambda: any(row["nodes"] for row in meshd("ps", "--json")), "two holds it again")

@@ -160,7 +160,7 @@ def environment(monkeypatch):
     """One without proxies. The hub's library reads it again."""
     plain = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     monkeypatch.setattr(os, "environ", plain)
-    monkeypatch.setattr("huggingface_hub.utils._http.time.sleep", lambda _: None)
+    monkeypatch.setattr("meshd.models.hub.PAUSE_S", 0.0)
     huggingface_hub.close_session()
     yield plain
     huggingface_hub.close_session()
