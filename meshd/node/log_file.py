@@ -109,7 +109,7 @@ class LogApi:
             raise NotFound(f"the room has no node {str(name)[:80]!r}; it has {known}", param="node")
         if member.node_id == directory.self_id:
             found = await self._read(asked)
-        elif member.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
+        elif member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
             raise NotReady(f"{name} is away; run `meshd logs` on that device")
         else:
             try:

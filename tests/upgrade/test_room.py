@@ -89,6 +89,17 @@ def test_any_node_shows_the_log_of_any_other(room, capsys):
     assert "no node 'third'" in capsys.readouterr().err
 
 
+def test_a_drained_node_still_sends_its_log(room):
+    with background.find(room["second"]).client() as second:
+        second.post("/admin/drain")
+        try:
+            until(lambda: get(room["first"], "/mesh/peers")["peers"][0]["state"] == "draining", "the room knows")
+            assert get(room["first"], "/admin/logs?node=second")["lines"]
+        finally:
+            second.post("/admin/resume")
+    until(lambda: get(room["second"], "/mesh/hive")["min_replicas"] == 2, "it is back")
+
+
 def test_a_device_without_consent_refuses_every_order_until_its_owner_gives_it(room):
     second = get(room["second"], "/status")["node_id"]
     with StateFolder(room["first"] / mailbox.FOLDER) as box:
