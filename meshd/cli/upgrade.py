@@ -282,6 +282,8 @@ def _why_left_alone(node: Document, runs: NodeBuild | None, build: BuildWheel, *
         return "it does not answer; run this again when it is back"
     if _is_older(build.version, runs.version) and not downgrade:
         return f"it runs the later version {runs.version}; --downgrade replaces that"
+    if node["state"] == "draining" and node["status"]["on_ac"] is False:  # a new build could not show that it serves
+        return runs.refusal or "it is drained and on battery; plug it in, and run this again"
     return runs.refusal
 
 

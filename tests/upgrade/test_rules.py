@@ -4,12 +4,14 @@ import contextlib
 import io
 import os
 import sys
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.cli import invite
+from meshd.cli.upgrade import Rollout
 from meshd.config import Config, as_given
 from meshd.errors import UsageError
 from meshd.identity.state_folder import StateFolder
@@ -17,7 +19,7 @@ from meshd.install import bootstrap, overlay, wheel
 from meshd.install.bootstrap import InstallFailed
 from meshd.links.codec import pack
 from meshd.upgrade import builds, consent, mailbox, trial
-from meshd.upgrade.messages import AskBuild, BuildWheel
+from meshd.upgrade.messages import AskBuild, BuildWheel, NodeBuild
 
 ADA, BOB = "a" * 32, "b" * 32
 FILES = {"meshd/__init__.py": b"", "meshd/api/a.js": b"1"}
@@ -126,3 +128,12 @@ def test_commands_run_no_build_that_a_sandboxed_service_has_written(tmp_path, mo
     assert overlay.for_commands(tmp_path) == place
     unit.touch()
     assert overlay.for_commands(tmp_path) is None
+
+
+def test_a_laptop_with_an_empty_battery_is_left_alone_and_does_not_stop_the_upgrade(capsys):
+    rollout = Rollout(Mock(), Mock(), timeout_s=1, accept_gap=False)
+    rollout.look = lambda node: NodeBuild("1", BUILD if node["name"] == "desk" else "0" * 64, "idle")
+    laptop = {"name": "laptop", "state": "draining", "status": {"on_ac": False}}
+    rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, {"name": "desk"}], downgrade=False)
+    said = capsys.readouterr().out
+    assert ("laptop: left alone, because it is drained and on battery" in said, "1 of 2" in said) == (True, True)
