@@ -27,21 +27,21 @@ export const isCutOff = ({ error, speed, note }) => (error ? error === BROKEN : 
 
 async function withRetries(job) {
   const { turn } = job;
-  const answered = job.earlier.filter((each) => each.answer);
+  const kept = job.earlier.filter(isKept);
   if (isComing(job.status())) turn.note = WAITING;
   job.changed();
   let dropped = 0;
   let waiting = { mark: null };
   for (;;) {
     try {
-      const files = answered.slice(0, dropped).flatMap((each) => each.files.map(({ name }) => ` and ${name}`));
+      const files = kept.slice(0, dropped).flatMap((each) => each.files.map(({ name }) => ` and ${name}`));
       const omitted = dropped > 0 && `${count(dropped, "earlier question")}${files.join("")} left out to fit the context`;
-      const cut = await stream(job, requestOf(job, answered.slice(dropped)));
+      const cut = await stream(job, requestOf(job, kept.slice(dropped)));
       turn.note = [omitted, cut].filter(Boolean).join(" · ");
       return;
     } catch (error) {
-      if (error.code === "context_length_exceeded" && dropped < answered.length) {
-        dropped += Math.ceil((answered.length - dropped) / 2);
+      if (error.code === "context_length_exceeded" && dropped < kept.length) {
+        dropped += Math.ceil((kept.length - dropped) / 2);
         continue;
       }
       if (error.code === "context_length_exceeded" && turn.files.length) error.message = `${TOO_LONG} (${error.message})`;
@@ -54,6 +54,10 @@ async function withRetries(job) {
     }
   }
 }
+
+// A question without an answer is left out, unless it has a document: the chat still shows that, so the next one may be about it.
+const isKept = ({ answer, files, pictures, error }) =>
+  answer || (files.length > 0 && !(error && (pictures.length || error.startsWith(TOO_LONG))));
 
 const isComing = (status) => ["loading", "idle"].includes(status?.kind);
 
