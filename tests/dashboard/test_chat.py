@@ -174,10 +174,26 @@ def test_formulas_are_typeset_and_prices_and_mistakes_stay_text(page, rig):
     assert page.js("document.querySelectorAll('.words math').length") == 5
 
 
-def test_a_formula_may_have_spaces_inside_its_dollar_signs(page, rig):
-    rig.chain.ids = (*rb"For $ x $, $ y = x^2 $. It costs 5 $ or 6 $, and $ 7 = $ 3 + $ 4.", EOS)
-    assert ask(page, "go").endswith("It costs 5 $ or 6 $, and $ 7 = $ 3 + $ 4.")
-    assert page.js("[...document.querySelectorAll('.words math')].map((each) => each.textContent)") == ["x", "y=x2"]
+FORMULAS = {  # Markdown -> the text that is shown, with its formulas in braces
+    "For $ x $, $ y = x^2 $ is the $n$th": "For {x}, {y=x2} is the {n}th",
+    "5 $ or 6 $, and $ 7 = $ 3 + $ 4": "5 $ or 6 $, and $ 7 = $ 3 + $ 4",
+    "$5-$10, `$A` or $HOME/$PATH": "$5-$10, $A or $HOME/$PATH",
+    "\\[1\\] and \\[2\\]\n\n\\[a\\]": "[1] and [2]{a}",
+    "$$a$$ is so\n\nand $$\nb\n$$\n\nend": "{a} is soand {b}end",
+    "$$ never closed\n\n**end** $$": "$$ never closedend $$",
+    "1. So:\n   \\[\n   a\n   =\n   b\n   \\]\n2. end": "So:{a=b}end",
+    "\\begin{gather*}\na\n\\end{gather*}": "{a}",
+}
+
+
+def test_a_formula_takes_no_text_with_it(page):
+    shown = page.js(f"""import('/dashboard/markdown.js').then(({{ markdown }}) => {json.dumps(list(FORMULAS))}.map((text) => {{
+      const box = document.createElement('div');
+      box.append(...markdown(text));
+      box.querySelectorAll('math').forEach((each) => each.replaceWith(`{{${{each.textContent}}}}`));
+      return box.textContent;
+    }}))""")
+    assert dict(zip(FORMULAS, shown, strict=True)) == FORMULAS
 
 
 def test_a_text_file_reads_the_same_however_it_was_saved(page, rig, tmp_path):
@@ -201,6 +217,20 @@ def test_a_few_bad_bytes_leave_the_rest_of_a_text_file_as_it_is(page, rig, tmp_p
     page.choose("#chat-file-input", *sorted(tmp_path.iterdir()))
     ask(page, "Well?")
     assert (prompt(rig).count("\nGrüße für 5 €"), page.text(".thumbnails").count("1 damaged character")) == (27, 1)
+
+
+def test_a_document_stays_in_the_chat_if_its_question_was_stopped_before_the_first_token(page, rig, tmp_path):
+    (tmp_path / "a.txt").write_text("The key.")
+    page.choose("#chat-file-input", tmp_path / "a.txt")
+    rig.chain.hold_at = 0
+    send(page, "one")
+    until(lambda: rig.chain.running, "the node reads it")
+    page.press("Escape")
+    assert answer(page) == ""
+    rig.chain.hold_at = None
+    send(page, "two")
+    shows(page, ANSWER, "an answer")
+    assert prompt(rig).endswith("The key.\n</document>\n\none\nassistant: \nuser: two\nassistant: ")
 
 
 def test_a_file_that_cannot_be_read_says_why_and_the_question_is_kept(page, rig, tmp_path):

@@ -1,14 +1,57 @@
-// LaTeX as MathML, which browsers typeset themselves. Temml builds elements, so no markup is parsed here either.
+// Finds LaTeX in Markdown, and makes MathML of it, which browsers typeset themselves.
+// Temml builds elements, so no markup is parsed here either.
 
 import { el } from "./dom.js";
 import temml from "./vendor/temml.js";
 
 const MAX_CHARS = 4000;
+const MAX_IN_LINE = 1000;
+const MAX_LINES = 100;
 const MAX_SIZE = [20, 200]; // of rules and spaces, in em and in points
 const KEPT = 500; // a growing answer is drawn again with every token
 const made = new Map();
 
-// A formula that is wrong, or not yet complete, is shown as its source.
+// No formula holds a blank line or a code span. A mark without its partner is text, and so cannot swallow the rest of an answer.
+const DISPLAYED = [/^\$\$([^$`]+)\$\$/, /^\\\[([^`]+?)\\\]/, /^(\\begin\{(\w+\*?)\}[^`]+?\\end\{\2\})/];
+const IN_LINE = [
+  DISPLAYED[0],
+  /^\\\(([^`]+?)\\\)/,
+  /^\\\[(?=[^\]]*(?:[_^=]|\\\w))([^`]+?)\\\]/, // an escaped [word] is none
+  /^\$(?!\s)((?:\\.|[^$`\\\n])+)(?<!\s)\$(?=th\b|\W|$)/, // nor are $5-$10 and $HOME/$PATH
+  /^\$ (?=[a-zA-Z] \$|[^$]*[\\^_=])([^$`\n]+) \$(?! ?\d)/, // with spaces, it must look like mathematics
+];
+const firstMatch = (patterns, text) => patterns.reduce((found, pattern) => found ?? pattern.exec(text), null);
+
+// A plugin for markdown-it, which adds tokens of the type "formula".
+export function findFormulas(parser) {
+  parser.inline.ruler.before("escape", "formula", inLine);
+  parser.block.ruler.before("lheading", "formula", displayed, { alt: ["paragraph", "reference", "blockquote", "list"] });
+}
+
+function inLine(state, silent) {
+  const { src, pos, posMax } = state;
+  const found = "$\\".includes(src[pos]) && firstMatch(IN_LINE, src.slice(pos, Math.min(posMax, pos + MAX_IN_LINE)));
+  if (!found) return false;
+  if (!silent) state.push("formula", "math", 0).content = found[1];
+  state.pos += found[0].length;
+  return true;
+}
+
+// A formula that has its lines to itself.
+function displayed(state, first, end, silent) {
+  if (!"$\\".includes(state.src[state.bMarks[first] + state.tShift[first]])) return false;
+  let after = first + 1;
+  while (after < Math.min(end, first + MAX_LINES) && !state.isEmpty(after)) after++;
+  const text = state.getLines(first, after, state.blkIndent, false).trimStart();
+  const found = firstMatch(DISPLAYED, text.slice(0, MAX_CHARS));
+  if (!found || !/^[ \t]*(\n|$)/.test(text.slice(found[0].length))) return false;
+  if (silent) return true;
+  state.push("formula", "math", 0).content = found[1];
+  state.line = first + found[0].split("\n").length;
+  return true;
+}
+
+// A formula that is wrong is shown as its source.
 export function formula(source, display) {
   const key = `${display} ${source}`;
   if (!made.has(key)) {

@@ -1,16 +1,14 @@
 // Markdown as elements. The libraries only tokenize: no HTML is ever parsed, so a model cannot inject markup.
 
 import { el, pick } from "./dom.js";
-import { formula } from "./formulas.js";
-import MarkdownIt, { tex } from "./vendor/markdown-it.js";
+import { findFormulas, formula } from "./formulas.js";
+import MarkdownIt from "./vendor/markdown-it.js";
 import { languages, tokenizeWith } from "./vendor/speed-highlight.js";
 import { copyButton } from "./widgets.js";
 
 const parser = new MarkdownIt({ html: false, linkify: true });
-parser.use(tex, { delimiters: "all", render: String }); // only its tokens are used
+parser.use(findFormulas);
 parser.linkify.set({ fuzzyLink: false }); // "setup.py" is not a web site
-
-parser.inline.ruler.before("escape", "loose_formula", looseFormula);
 
 const PLAIN_TAGS = new Set(["p", "ul", "li", "blockquote", "strong", "em", "s", "thead", "tbody", "tr"]);
 const HIGHLIGHT_CHARS = 20000; // a growing block is highlighted again with every token
@@ -33,18 +31,6 @@ const ALIASES = {
 
 // Returns the top-level blocks.
 export const markdown = (text) => build(parser.parse(text, {}));
-
-// Models also write $$…$$ and \[…\] within a line, and $ … $ with spaces, which the plugin leaves as text. An escaped [word] is
-// no formula, and neither is what stands between two prices.
-function looseFormula(state, silent) {
-  const found = /^(?:\$\$([^$]+)\$\$|\\\[([^]*?[\\^_=][^]*?)\\\]|\$ ([a-zA-Z]|[^$`\n]*[\\^_=][^$`\n]*) \$(?! ?\d))/.exec(
-    state.src.slice(state.pos, Math.min(state.posMax, state.pos + 1000)),
-  );
-  if (!found) return false;
-  if (!silent) state.push("math_inline", "math", 0).content = found[1] ?? found[2] ?? found[3];
-  state.pos += found[0].length;
-  return true;
-}
 
 function build(tokens) {
   const open = [el("div")];
@@ -76,8 +62,7 @@ function leaf(token) {
       return [codeBlock(token.content.replace(/\n$/, ""), token.info.trim().split(/\s/)[0].toLowerCase())];
     case "code_inline":
       return [el("code", {}, token.content)];
-    case "math_inline":
-    case "math_block":
+    case "formula":
       return [formula(token.content, token.block)];
     case "softbreak":
     case "hardbreak":
