@@ -81,17 +81,16 @@ def _timed(url, given):
 
 def _speed(recorder, store, file):
     os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
-    given, name = texts(COUNT, long=False), fetch(file, store).name
+    given, name = texts(COUNT, long=False, for_llama_server=True), fetch(file, store).name
     if "cores" in PARTS:
         with _room(name, store) as room:
-            _against_the_server(recorder, file, given, _timed(room.nodes["n1"].url, given), os.cpu_count())
+            _against_the_server(recorder, file, given, room.nodes["n1"].url, os.cpu_count())
     if "one" in PARTS or "nodes" in PARTS:
         with _room(name, store, "--threads", "1") as room:
-            alone = _timed(room.nodes["n1"].url, given)
             if "one" in PARTS:
-                _against_the_server(recorder, file, given, alone, 1)
+                _against_the_server(recorder, file, given, room.nodes["n1"].url, 1)
             if "nodes" in PARTS:
-                _two_nodes(recorder, room, given, *alone)
+                _two_nodes(recorder, room, given, *_timed(room.nodes["n1"].url, given))
 
 
 @contextmanager
@@ -102,12 +101,19 @@ def _room(name, store, *flags):
         yield room
 
 
-def _against_the_server(recorder, file, given, measured, threads):
+def _against_the_server(recorder, file, given, own_url, threads):
+    """The servers take turns with each fifth of the texts, because a shared machine changes its speed."""
     flags = "--embedding", "--threads", str(threads), "--threads-batch", str(threads)
     with _llama_server.llama_server(file, *flags) as url:
-        reference, theirs = _timed(url, given)
-    speed, cosine = measured[0], f"{_cosines(measured[1], theirs).min():.6f}"
-    recorder.row(threads=threads, texts_per_s=speed, llama_server=reference, ratio=speed / reference, cosine=cosine)
+        rounds = [(*_timed(own_url, given[at::5]), *_timed(url, given[at::5])) for at in range(5)]
+    speeds, ours, references, theirs = zip(*rounds, strict=True)
+    recorder.row(
+        threads=threads,
+        texts_per_s=float(np.median(speeds)),
+        llama_server=float(np.median(references)),
+        ratio=float(np.median(np.divide(speeds, references))),
+        cosine=f"{_cosines(np.concatenate(ours), np.concatenate(theirs)).min():.6f}",
+    )
 
 
 def _two_nodes(recorder, room, given, alone, undisturbed):

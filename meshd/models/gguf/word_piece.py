@@ -1,7 +1,7 @@
 """Rebuilds BERT's tokenizer (WordPiece) from the vocabulary of an embedder's GGUF. Pure.
 
-llama.cpp can read that vocabulary too, but its normalisation keeps only the first letter of a Korean syllable. The model was not
-trained on such ids, and different words would get the same vector.
+llama.cpp can read that vocabulary too, but its normalisation keeps only the first letter of a Korean syllable, and drops the
+vowel signs of Hindi. The model was not trained on such ids, and different words would get the same vector.
 """
 
 from __future__ import annotations
