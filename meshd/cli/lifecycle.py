@@ -14,10 +14,11 @@ import typer
 
 from meshd import __version__
 from meshd.cli import background, own_node
-from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, warn
+from meshd.cli.common import Json, NodeUrl, StateDir, api_key, everybody, state_dir, warn
 from meshd.cli.install import reported
 from meshd.cli.reach import foreign_urls, held_only_here, kept, returning
 from meshd.cli.restart import restart as restart_node
+from meshd.cli.restart import restart_peer
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound, NotReady, UsageError
 from meshd.identity.state_folder import LOG_FILE, naming_the_folder
@@ -27,13 +28,14 @@ from meshd.install.services.choice import installed
 UNNUMBERED: Final = "0.1.0"  # the releases before upgrades, which also cannot restart into another installation
 _FOLLOW_S: Final = 0.5
 
+Node = Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")]
 Tail = Callable[[int | None], tuple[list[str], int]]
 """Returns the last lines or those after a cursor, and the next cursor."""
 
 
 def logs(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on printing until Ctrl-C.")] = False,
-    node: Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")] = None,
+    node: Node = None,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=10_000, help="How many of the last lines.")] = 100,
     url: NodeUrl = None,
     state: StateDir = None,
@@ -93,17 +95,29 @@ def _over_http(room: Client, node: str | None, count: int) -> Tail:
         raise LocalError(
             "the node that is asked runs an older meshd, which passes no logs on; `meshd upgrade` it first"
         )
-    if node is not None:  # a node that has just started may not have met it yet
-        while node not in str(room.get("/mesh/peers")) and room.get("/status")["uptime_s"] < own_node.DISCOVERY_S:
-            time.sleep(_FOLLOW_S)
+    if node is not None:
+        _meet(room, node)
     return tail
 
 
-def restart(url: NodeUrl = None, state: StateDir = None) -> None:
+def _meet(room: Client, name: str) -> None:
+    """Give a node that has just started the time to meet the one of that name."""
+    while room.get("/status")["uptime_s"] < own_node.DISCOVERY_S:
+        if any(peer["name"] == name for peer in everybody(room.get("/mesh/peers"))):
+            return
+        time.sleep(_FOLLOW_S)
+
+
+def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> None:
     """Restart this device's node, or start it. It hands its answers over, keeps its models, and runs what is installed now."""
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
+    if node is not None:
+        with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as room:
+            _meet(room, node)
+            typer.echo(f"{restart_peer(room, node)} runs")
+        return
     if foreign:
         with Client(foreign, key=api_key(folder)) as room:
             restart_node(room, anew=True)

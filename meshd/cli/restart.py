@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 
 import typer
 
+from meshd.cli.common import everybody
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound
 from meshd.upgrade.trial import HAND_OVER_S
@@ -41,6 +42,21 @@ def restart(node: Client, *, anew: bool = False) -> None:
     typer.echo("restarting this device's node", err=True)
     if not wait_for(lambda: _epoch(node) not in (before, None), HAND_OVER_S if anew else RESTART_S):
         raise LocalError("this device's node has not come back; `meshd logs` shows why")
+
+
+def restart_peer(room: Client, node: str) -> str:
+    """Restart any node of the room. Return its name when it is back. Raises LocalError, RequestFailed."""
+    before = {(peer["node_id"], peer["epoch"]) for peer in everybody(room.get("/mesh/peers"))}
+    name: str = room.post("/admin/device", {"node": node, "action": "restart"})["node"]
+    typer.echo(f"restarting {name}", err=True)
+
+    def is_back() -> bool:
+        alive = (peer for peer in everybody(room.get("/mesh/peers")) if peer["state"] == "alive")
+        return any(peer["name"] == name and (peer["node_id"], peer["epoch"]) not in before for peer in alive)
+
+    if not wait_for(is_back, HAND_OVER_S):
+        raise LocalError(f"{name} has not come back; `meshd logs` on that device shows why")
+    return name
 
 
 def _epoch(node: Client) -> int | None:

@@ -111,10 +111,12 @@ def test_a_device_without_consent_refuses_every_order_until_its_owner_gives_it(r
         assert NodeBuild.read_untrusted(mailbox.ask(box, second, AskBuild(), 60)).refusal == ""
 
 
-def test_a_restart_refuses_no_client(room):
+@pytest.mark.parametrize(("at", "words"), [("second", []), ("first", ["--node", "second"])])
+def test_a_restart_refuses_no_client(room, at, words):
     epoch = get(room["second"], "/mesh/peers")["self"]["epoch"]
+    until(lambda: get(room["first"], "/mesh/peers")["peers"][0]["epoch"] == epoch, "the first knows this run")
     with asked(room["second"]):
-        assert cli.run(["restart", "--state-dir", str(room["second"])]) == 0
+        assert cli.run(["restart", *words, "--state-dir", str(room[at])]) == 0
     assert get(room["second"], "/mesh/peers")["self"]["epoch"] > epoch
 
 
