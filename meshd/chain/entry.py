@@ -670,7 +670,15 @@ class Entry:
             {"layers": swap.layers.json(), "from": swap.source, "to": swap.to, "reason": swap.reason}
             for swap in failover.swaps
         ]
-        self._parts.log.emit("failover", session=driven.core.session, hedge=failover.hedge, swaps=swaps)
+        name, session = self._parts.roster.directory.label, driven.core.session
+        text = "; ".join(
+            f"layers {swap.layers} at {name(swap.source)}: {swap.reason}, trying "
+            + ("again" if swap.to == swap.source else name(swap.to))
+            for swap in failover.swaps
+        )
+        self._parts.log.emit(
+            "failover", text=f"{text} (session {session})", session=session, hedge=failover.hedge, swaps=swaps
+        )
 
     def _log_recovery(self, driven: _Driven, recovery: Recovery) -> None:
         driven.answer.recoveries.append(recovery)
