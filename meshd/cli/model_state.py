@@ -94,7 +94,11 @@ def waiting_for_listed(row: Document, own: Document | None, hive: Document | Non
     if row["state"] == "ready":
         return None
     if row["state"] == "failed":
-        stays = f". It stays on the room's list until `meshd stop {name} --room`" if row["digest"] else ""
+        stays = (
+            f". It loads by itself once that is mended, unless you run `meshd stop {name} --room`"
+            if row["digest"]
+            else ""
+        )
         error = f"{name} cannot be loaded: {row['reason']}{stays}"
         return Waiting("starting", None, REPORTS_S if row["digest"] else 0.0, error)
     percent = min(round(100 * row.get("progress", 0.0)), 99)

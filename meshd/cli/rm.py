@@ -91,17 +91,19 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
     freed = _freed(size_bytes, weights_mb) if model and not model.path.exists() else "0 MB freed"
     typer.echo(f"removed {meant} from the room; on this device {freed}")
     if others := _neighbours(state):
-        typer.echo(f"its files on {', '.join(others)} are deleted too, unless a device's settings name the model")
+        typer.echo(f"the other devices ({', '.join(others)}) delete it too, except any that was set up with --model")
 
 
 def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
     model = store.find(meant)
     server, weights_mb = (_server_of(model, state), held_mb(model)) if model else (None, 0)
     typer.echo(f"removed {meant}: {_freed(store.remove(meant), weights_mb)}")
-    if others := _neighbours(state):
-        warn(f"what {', '.join(others)} may have of {meant} stays there: `meshd rm {meant} --room` deletes that too")
+    everywhere = f"`meshd rm {meant} --room` removes it everywhere"
     if meant in map(stored_name, last_known_list(state)):
-        warn(f"{meant} is still on the room's list: `meshd stop {meant} --room` takes it off")
+        warn(f"{meant} is still on the room's list, so the room goes on serving it: {everywhere}")
+        return
+    if others := _neighbours(state):
+        warn(f"{', '.join(others)} may still have files of {meant}: {everywhere}")
     if server is not None:
         warn(
             f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"

@@ -405,7 +405,8 @@ class Launch:
     def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
         """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
         if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0:
-            _note(f"the room is at least {size_text(short_mb)} short for this file; it will wait for another device")
+            _note(f"the room is at least {size_text(short_mb)} short for this file")
+            _note("it is stored and tested now, and loads by itself when another device joins")
         self._accept(name, gguf, 0)
 
     def _with_engine(self, resources: Resources, engine: str) -> Resources:

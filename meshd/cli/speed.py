@@ -45,7 +45,7 @@ def words(found: Speedup | None) -> list[str]:
     if found is None:
         return [
             "one answer: no faster; the device would add memory, or a replica",
-            "(devices add speed only if each runs the whole model on its CPU, as a GGUF without recurrent layers)",
+            "(to add speed, each device must hold the whole model; docs/routing.md has the conditions)",
         ]
     drafts = f", if a draft model is right {USUAL_CHANCE * 100:.0f} % of the time"
     return [

@@ -63,7 +63,7 @@ def routes(url: Url = None, watch: Watch = False, as_json: Json = False) -> None
     """The routes that this node uses: measured speed, and the share of requests that each gets.
 
     A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
-    "expected" what its nodes promise. "of best" compares it with the fastest route."""
+    "best case" what its nodes' own figures promise. "of best" compares it with the fastest route."""
     with connect(url, timeout_s=10) as room:
         show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
@@ -167,6 +167,10 @@ def hive_table(document: Mapping[str, Any]) -> RenderableType:
     notes = [f"missing {_layers(pair)}" for pair in absent(document)]
     if gone := document.get("gone"):
         notes.append(f"{gone['text']}: {gone['remedy']}")
+    elif notes and document.get("listed") and not document.get("idle"):
+        notes.append(
+            "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
+        )
     notes += [f"{_layers(single)} only on {single[2]}" for single in document["single"]]
     notes += [
         f"{load['name']} is loading {_layers(load['layers'])} ({load['progress']:.0%})" for load in document["loading"]
@@ -184,7 +188,7 @@ def routes_table(document: Mapping[str, Any]) -> RenderableType:
     tables: list[RenderableType] = []
     for model, entry in document["models"].items():
         table = Table(title=model, box=None, pad_edge=False, title_justify="left")
-        for heading in ("route", "status", "tok/s", "expected", "of best", "share", "samples"):
+        for heading in ("route", "status", "tok/s", "best case", "of best", "share", "samples"):
             table.add_column(heading)
         for arm in entry["candidates"]:
             table.add_row(

@@ -47,8 +47,8 @@ _KEYED: Final = "The room had no key. This node made one, and restarts to use it
 _NO_VPN: Final = "this device has no address of WireGuard or Tailscale; bring the VPN up, or invite without --vpn"
 _NOT_IN_VPN: Final = "This invite is not for the VPN, because --http names another address: start the node without it."
 _LOCAL: Final = (
-    "The invite works on this device only: connect it to a network, and start its node without a loopback address"
-    " in --http and --mesh."
+    "The invite works on this device only. For others, connect this device to a network, and start its node without a"
+    " loopback address in --http and --mesh."
 )
 
 

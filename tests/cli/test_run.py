@@ -190,7 +190,7 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
         Path("two/meshd.toml").write_text(f'name = "two"\njoin = "{room.get("/status")["mesh"]}"', encoding="utf-8")
         background.start(Path("two"))
         until(lambda: room.get("/mesh/peers")["peers"], "the nodes have met")
-        assert "what two may have of a stays there" in meshd("rm", "a").err
+        assert "two may still have files of a" in meshd("rm", "a").err
         until(lambda: room.get("/v1/models")["data"], "the model of two is known")
     assert (list(one.names()), list(two.names())) == ([], ["a"])
     assert "removed a from the room" in meshd("rm", "a", "--room").out
@@ -225,5 +225,5 @@ def test_a_file_that_is_too_large_is_named_first_and_waits_for_a_device(meshd, m
     monkeypatch.setenv("MESHD_CAPACITY_MB", "1")
     file = tiny_gguf(Path("large.gguf"), "llama", layers=24)
     said = meshd("run", str(file), "why?", status=1).err
-    assert said.index("it will wait for another device") < said.index("trial run")
+    assert said.index("loads by itself when another device joins") < said.index("trial run")
     assert [row["name"] for row in meshd("list", "--json")] == ["large"]
