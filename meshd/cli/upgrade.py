@@ -140,7 +140,7 @@ class Rollout:
         if alone := self._wait_until_spare(node):
             raise LocalError(
                 f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, or pass --accept-gap,"
-                " and requests wait while it restarts"
+                " and requests fail while it restarts"
             )
         node = self._view(node) or node
         _note(f"{name}: handing its answers over, and trying {build.version}")
