@@ -131,7 +131,8 @@ def _runs(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
                 following = trio.run(_run, folder, argv, following, copy)
         except (Exception, BaseExceptionGroup) as caught:
             error = leaf_error(caught) if isinstance(caught, BaseExceptionGroup) else None
-            copy.write(f"meshd: ended by {error or caught!r}")
+            cause = error or caught
+            copy.write(f"meshd: {cause.message}" if isinstance(cause, MeshdError) else f"meshd: ended by {cause!r}")
             if error is None:
                 raise
             raise error from None
