@@ -176,7 +176,7 @@ def join(
     if at_boot and _start_at_boot(folder):
         node = own_node.of_service(folder)
     elif node is None:
-        node = background.start(folder)
+        node = own_node.start(folder)
     else:
         with node.client() as room:
             if not _peer_names(room, mesh_id):

@@ -28,15 +28,10 @@ DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours wi
 
 
 def ensure(folder: Path) -> RunningNode:
-    """Return the folder's node. If none runs, its service is started, or else a node in the background."""
+    """Return the folder's node. If none runs, it is started."""
     if (node := background.find(folder)) is not None:
         return node
-    if (service := controlled(folder)) is not None:
-        with reported():
-            service.start()
-        node = of_service(folder)
-    else:
-        node = background.start(folder)
+    node = start(folder)
     typer.echo(f"started this device's node at {node.url}; `meshd stop` ends it", err=True)
     return node
 
@@ -49,6 +44,15 @@ def explained(error: NoEntry) -> NoEntry:
         if said.startswith(f"{own}: ") and "refused" in said and holder_of(folder) is None:
             return NoEntry(f"this device's node ({own}) is stopped: `meshd restart` or `meshd run MODEL` starts it")
     return error
+
+
+def start(folder: Path) -> RunningNode:
+    """Start the folder's service, or else a node in the background."""
+    if (service := controlled(folder)) is None:
+        return background.start(folder)
+    with reported():
+        service.start()
+    return of_service(folder)
 
 
 def of_service(folder: Path) -> RunningNode:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import run, service
+from meshd.cli import invite, run, service
 from meshd.fleet.device import service as device
 from meshd.identity.state_folder import StateFolder
 from meshd.install.services import boot_files
@@ -20,6 +20,8 @@ from meshd.install.services import systemd as systemd_unit
 from meshd.install.services.choice import AUTHOR, choose
 from meshd.install.services.script import CronJob
 from meshd.install.shell import Done
+from meshd.invites.link import ShortLink
+from meshd.vocabulary import Endpoint
 from tests import rooms
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
@@ -148,6 +150,11 @@ def test_without_systemd_a_script_keeps_the_node_running(
         assert run(["stop", *arguments]) == 0
         assert run(["service", "status", *arguments]) == service.NOT_RUNNING
         assert (run(["restart", *arguments]), run(["service", "status", *arguments])) == (0, 0)
+        assert run(["stop", *arguments]) == 0
+        monkeypatch.setattr(invite, "_take_key", lambda *_: "")
+        monkeypatch.setattr(invite, "_peer_names", lambda *_: ["another"])
+        link = ShortLink.of(Endpoint.parse(http), bytes(12))
+        assert (run(["join", str(link), *arguments]), run(["service", "status", *arguments])) == (0, 0)
     finally:
         assert run(["service", "uninstall", *arguments]) == 0
     assert told() == "0 4 * * * mine\n"
