@@ -177,6 +177,7 @@ def test_formulas_are_typeset_and_prices_and_mistakes_stay_text(page, rig):
 FORMULAS = {  # Markdown -> the text that is shown, with its formulas in braces
     "For $ x $, $ y = x^2 $ is the $n$th": "For {x}, {y=x2} is the {n}th",
     "5 $ or 6 $, and $ 7 = $ 3 + $ 4": "5 $ or 6 $, and $ 7 = $ 3 + $ 4",
+    "5$/kg or 6$/kg": "5$/kg or 6$/kg",
     "$5-$10, `$A` or $HOME/$PATH": "$5-$10, $A or $HOME/$PATH",
     "\\[1\\] and \\[2\\]\n\n\\[a\\]": "[1] and [2]{a}",
     "$$a$$ is so\n\nand $$\nb\n$$\n\nend": "{a} is soand {b}end",

@@ -30,7 +30,9 @@ export function findFormulas(parser) {
 
 function inLine(state, silent) {
   const { src, pos, posMax } = state;
-  const found = "$\\".includes(src[pos]) && firstMatch(IN_LINE, src.slice(pos, Math.min(posMax, pos + MAX_IN_LINE)));
+  const isPrice = pos > 0 && /^\d\$[^$]/.test(src.slice(pos - 1, pos + 2));
+  if (isPrice || !"$\\".includes(src[pos])) return false;
+  const found = firstMatch(IN_LINE, src.slice(pos, Math.min(posMax, pos + MAX_IN_LINE)));
   if (!found) return false;
   if (!silent) state.push("formula", "math", 0).content = found[1];
   state.pos += found[0].length;
