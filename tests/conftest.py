@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import logging
 import os
 import socket
-from collections.abc import Iterator, Set
+from collections.abc import Generator, Iterator, Set
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from xdist.scheduler import LoadScopeScheduling
 from meshd import system
 from meshd.cli import local_room
 from meshd.cli.local_room import LocalRoom
+from meshd.system.imports import lasting_imports
 from tests import rooms
 from tests.fakes import threads
 from tests.fakes.clock import StallFreeClock
@@ -67,10 +67,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=_turn)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Every full garbage collection would walk all tests and all their libraries, and stop a test for a second or more."""
-    gc.collect()
-    gc.freeze()
+    with lasting_imports():
+        return (yield)
 
 
 def _turn(item: pytest.Item) -> tuple[bool, ...]:
