@@ -19,7 +19,7 @@ import typer
 from meshd import system, user_text
 from meshd.cli import background, own_node
 from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of, warn
-from meshd.cli.model_state import Document, models_of, state_of
+from meshd.cli.model_state import Document, models_of, room_models, state_of
 from meshd.cli.restart import restart, wait_for
 from meshd.cli.service import put_in_place
 from meshd.client import Client, RequestFailed
@@ -183,12 +183,14 @@ def join(
                 restart(room)
     with node.client() as room:
         names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
+        served = ", ".join(room_models(room.get("/mesh/peers")))
     if not names:
         raise LocalError(
             f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
             f" {invited.http.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
         )
-    typer.echo(f"in the room with {', '.join(names)}; `meshd run` offers models, `meshd stop` ends this device's node")
+    then = f"it runs {served}, and `meshd status` shows this device's part" if served else "`meshd run` offers models"
+    typer.echo(f"in the room with {', '.join(names)}; {then}; `meshd stop` ends this device's node")
 
 
 def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:

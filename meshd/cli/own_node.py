@@ -42,7 +42,8 @@ def explained(error: NoEntry) -> NoEntry:
         folder = state_dir(None)
         own, said = background.own_url(folder), error.message.replace("//localhost:", "//127.0.0.1:")
         if said.startswith(f"{own}: ") and "refused" in said and holder_of(folder) is None:
-            return NoEntry(f"this device's node ({own}) is stopped: `meshd restart` or `meshd run MODEL` starts it")
+            cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows how it ended"
+            return NoEntry(f"this device's node ({own}) is stopped: {cure}")
     return error
 
 
