@@ -6,6 +6,9 @@ further row is cheap, as on a GPU or over a slow link. Depth pays where stages w
 If a guess is right with the chance q, there are ``1 / (1 - q)`` tokens from one wrong guess to the next. They take one whole
 pass, and then one *interval* for each further step that holds. The interval is the longest of: the slowest stage's time, the
 time to guess a step, and a pass divided by the depth. With a depth of 1 this is the usual formula of speculative decoding.
+
+Recurrent layers take a wrong guess within a step back by computing that step's right rows again. This *redo* falls into the next
+pass. It is measured apart, because it would otherwise make single rows look dear, and windows cheap beside them.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ _SUREST: Final = 0.98
 _NEWEST: Final = 0.2
 _NEWEST_OVERLAPPED: Final = 0.1  # a few late passes must not end the guessing
 _FORGIVEN: Final = 0.04  # of a slowdown, with every pass that runs alone
+_FORGOTTEN: Final = 0.002  # of a redo's cost, with every other pass: without guesses it is not measured again
+_DEAREST_REDO: Final = 3.0
 
 
 class GuessPlan(NamedTuple):
@@ -53,9 +58,10 @@ TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
 @dataclass(slots=True)
 class RowCost:
     """What a further row last cost, as a share of the first; None before it was measured. An entry's sessions start from it, so
-    that only the first pays to find out that rows are dear."""
+    that only the first pays to find out that rows are dear. ``redo`` is what a redo costs, in the same unit."""
 
     share: float | None = None
+    redo: float = 0.0
 
 
 @dataclass(slots=True)
@@ -94,18 +100,25 @@ class PassCosts:
         """Whether a `TRIAL` would show what a row costs, and delay no other answer."""
         return self._single_rows >= 2 and not self._others
 
-    def learn(self, trail: Sequence[Trace], elapsed_s: float, rows: int, *, overlapped: bool) -> None:
-        """Record a pass of ``rows``. ``overlapped``: another step of the answer was under way at the same time."""
+    def learn(
+        self, trail: Sequence[Trace], elapsed_s: float, rows: int, *, overlapped: bool, redoes: bool = False
+    ) -> None:
+        """Record a pass of ``rows``. ``overlapped``: another step of the answer was under way at the same time. ``redoes``: the
+        step before had a wrong guess among its rows."""
         self._others = max(trace.others for trace in trail)
         self._link_s = _newer(self._link_s, max(0.0, elapsed_s - sum(trace.hold_ms for trace in trail) / 1000.0))
         computed = [trace.compute_ms / 1000.0 for trace in trail]
         times = _StageTimes(sum(computed), max(computed))
+        base = (self._overlapped if overlapped else None) or self._alone
+        longer = times.total_s / base.total_s if base and base.total_s > 0.0 and not self._others else None
+        if redoes and longer is not None:
+            self._row_cost.redo = _newer(self._row_cost.redo, min(longer - self._stretch(rows), _DEAREST_REDO))
+            return
+        self._row_cost.redo *= 1.0 - _FORGOTTEN
         if rows == 1:
             self._learn_row(times, overlapped=overlapped)
-            return
-        base = (self._overlapped if overlapped else None) or self._alone
-        if base is not None and base.total_s > 0.0 and not self._others:
-            self._row_share = _newer(self._row_share, max(0.0, times.total_s / base.total_s - 1.0) / (rows - 1))
+        elif longer is not None:
+            self._row_share = _newer(self._row_share, max(0.0, longer - 1.0) / (rows - 1))
             self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
 
     def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
@@ -149,7 +162,8 @@ class PassCosts:
         if wait_s > LONGEST_WAIT_S:
             return GuessPlan(0.0)
         tokens = (1.0 - chance**width) / (1.0 - chance)
-        return GuessPlan(tokens * self._pass_s(alone, 1) / (wait_s + self._pass_s(alone, width)), width - 1)
+        taken_s = wait_s + self._pass_s(alone, width) + (1.0 - chance ** (width - 1)) * self._redo_s(alone)
+        return GuessPlan(tokens * self._pass_s(alone, 1) / taken_s, width - 1)
 
     def _pipelined(
         self,
@@ -174,10 +188,14 @@ class PassCosts:
         first = 1 if guess_s else width  # the last token does not wait for guesses that can follow it
         first_s = self._pass_s(times, first) + exit_s
         taken_s = first_s + chance**first * (pass_s - first_s + interval_s / (1.0 - chance**width))
+        taken_s += (1.0 - 1.0 / width) * self._redo_s(times)
         return GuessPlan(self._pass_s(alone, 1) / (1.0 - chance) / taken_s, first - 1, width, depth)
 
     def _pass_s(self, times: _StageTimes, rows: int) -> float:
         return (self._link_s or 0.0) + _STEP_S + times.total_s * self._stretch(rows)
+
+    def _redo_s(self, times: _StageTimes) -> float:
+        return times.total_s * max(0.0, self._row_cost.redo)
 
     def _stretch(self, rows: int) -> float:
         """How much longer ``rows`` take than one. Every answer that shares a stage waits for them, and none pays for a trial."""

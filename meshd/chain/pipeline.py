@@ -54,6 +54,7 @@ class Pipeline:
         self._head = next((source for source in self._sources if isinstance(source, HeadDrafts)), None)
         self._costs = PassCosts(speculation.row_cost)
         self._proposed: Counter[str] = Counter()
+        self._missed = False  # the last step that was measured had a wrong guess among its rows
 
     @property
     def proposed(self) -> int:
@@ -116,7 +117,9 @@ class Pipeline:
         sent = attempt.answered
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
-            self._costs.learn(reply.trail, now - sent.at, sent.rows, overlapped=sent.overlapped)
+            self._costs.learn(reply.trail, now - sent.at, sent.rows, overlapped=sent.overlapped, redoes=self._missed)
+            pairs = zip(reversed(reply.choices[:-1]), reversed(reply.guess), strict=False)
+            self._missed = any(choice.token != guess for choice, guess in pairs)
 
     def _best(self, attempt: Attempt) -> tuple[GuessPlan, Drafts, float] | None:
         best: tuple[GuessPlan, Drafts, float] | None = None

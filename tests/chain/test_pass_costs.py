@@ -25,3 +25,31 @@ def test_guessing_goes_on_when_a_busy_program_has_come_and_gone():
     assert passes(costs, 3, 150, overlapped=False).depth == 2
     passes(costs, 10, 150, overlapped=True)
     assert passes(costs, 8, 50, overlapped=False).depth == 2
+
+
+def windows_that_miss(redo_ms):
+    """One node takes 50 ms for a row and 25 for each further one. Every window has a wrong guess."""
+    costs = PassCosts(RowCost())
+
+    def one(ms, rows, **how):
+        costs.learn([Trace(ms, ms, 0, True)], ms / 1000, rows, overlapped=False, **how)
+
+    for _ in range(12):
+        one(50, 1)
+        one(75, 2)
+        one(50 + redo_ms, 1, redoes=True)
+    return costs, one
+
+
+def test_windows_pay_less_where_a_wrong_guess_has_rows_computed_again():
+    (plain, _), (recurrent, _) = windows_that_miss(0), windows_that_miss(50)
+    assert plain.best(0.7, 0.0, pipelines=False).window
+    assert recurrent.best(0.7, 0.0, pipelines=False) == PLAIN
+    assert recurrent.best(0.95, 0.0, pipelines=False).window
+
+
+def test_windows_are_tried_again_long_after_a_dear_redo():
+    costs, one = windows_that_miss(50)
+    for _ in range(2000):
+        one(50, 1)
+    assert costs.best(0.7, 0.0, pipelines=False).window
