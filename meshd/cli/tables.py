@@ -19,7 +19,7 @@ from meshd.doctor.layers import absent, summary
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
-_SPARE: Final = ("free", "tok/s", "queue", "rtt", "heard")
+_SPARE: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
 _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
@@ -30,7 +30,7 @@ def peers(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
     Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none.
     Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
-    Free: the device's free memory, whatever meshd may take of it."""
+    Capacity: the memory that its models may take. Free: the device's free memory."""
     with connect(url, timeout_s=10) as room:
         show(lambda: room.get("/mesh/peers"), peers_table, as_json=as_json, watch=watch)
 
@@ -121,6 +121,7 @@ def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Tex
         "queue": str(health.get("queue_depth", ""))
         + next((f" {why}" for why in ("yielding", "jammed") if health.get(why)), ""),
         "tok/s": f"{health.get('tokens_per_s', 0):.1f}",
+        "capacity": f"{peer.get('capacity_mb') or 0} MB",
         "free": f"{health.get('ram_free_mb', 0)} MB",
         "address": (peer["mesh"] or "")
         + (" beacon only" if peer.get("beacon_only") else " one-way" if peer.get("one_way") else ""),

@@ -73,7 +73,20 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
         return out.getvalue()
 
     assert shown(160).split("\n")[0].split() == [
-        *("name", "state", "role", "layers", "admitted", "heard", "rtt", "queue", "tok/s", "free", "address")
+        *(
+            "name",
+            "state",
+            "role",
+            "layers",
+            "admitted",
+            "heard",
+            "rtt",
+            "queue",
+            "tok/s",
+            "capacity",
+            "free",
+            "address",
+        )
     ]
     assert shown(80).split("\n")[0].split() == ["name", "state", "role", "layers", "admitted", "heard", "address"]
     assert "[fd00:100::2]:8091" in shown(80)
