@@ -9,12 +9,13 @@ from typing import Any, Final
 
 from meshd import user_text
 from meshd.fleet.hosts import Device, settings_of
-from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
 HEAD: Final = (
     "# Written by mass-equip; overwritten by its next run. A device's own settings belong into its [[device]] table.\n"
 )
 MAX_SEEDS: Final = 3  # gossip discovers the other nodes
+HTTP_PORT: Final = 8090  # as in `vocabulary`, which needs a package that the administrator may lack
+MESH_PORT: Final = 8091
 
 
 def settings(

@@ -11,7 +11,6 @@ from meshd import user_text
 from meshd.errors import UsageError
 from meshd.fleet.hosts import Device, DeviceOptions, parse, parse_port
 from meshd.user_text import Unreadable
-from meshd.vocabulary import LayerRange
 
 Row = tuple[str, Mapping[str, Any]]
 """A place such as "line 3", and the values found there."""
@@ -87,8 +86,9 @@ def _value(values: Mapping[str, Any], key: str, read: Callable[[str], T]) -> T |
 
 
 def _layers(text: str) -> str:
-    if text != "auto":
-        LayerRange.parse(text)  # raises ValueError
+    found = re.fullmatch(r"\s*([0-9]{1,6})(?:\.\.|-)([0-9]{1,6})\s*", text)
+    if text != "auto" and (found is None or int(found[1]) >= int(found[2])):
+        raise ValueError(f"{text!r} is not a layer range such as 0..15")
     return text
 
 
