@@ -6,8 +6,8 @@ x the expected time), and doubles the wait for each further hedge of a token. `H
 
 from __future__ import annotations
 
-from collections import defaultdict
-from dataclasses import dataclass
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.chain.messages import Trace
@@ -20,6 +20,7 @@ HEDGE_S: Final = 0.6
 HEDGE_FACTOR: Final = 8.0
 FEW_ROWS: Final = 64
 FEW_PASSES: Final = 8
+_MOST_PASSES: Final = 64
 ASK_AFTER_S: Final = 0.3
 ASK_EVERY_S: Final = 0.25
 TRIES_LEFT: Final = 4  # a wait takes at most 1/4 of the remaining time
@@ -82,12 +83,11 @@ class HedgeTimer:
 
 @dataclass(slots=True)
 class _Work:
-    """What a hop has computed while it had no other answer: rows of the prompt, and passes behind it."""
+    """What a hop has computed while it had no other answer: rows of the prompt, and its latest passes behind it."""
 
     rows: int = 0
     rows_s: float = 0.0
-    passes: int = 0
-    passes_s: float = 0.0
+    passes_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MOST_PASSES))
 
 
 class HopTimings:
@@ -106,7 +106,7 @@ class HopTimings:
             if prompt_rows:
                 work.rows, work.rows_s = work.rows + prompt_rows, work.rows_s + seconds
             else:
-                work.passes, work.passes_s = work.passes + 1, work.passes_s + seconds
+                work.passes_s.append(seconds)
 
     def paces(self, route: Route, head_layers: float) -> dict[NodeId, Pace]:
         """Of the nodes of ``route``, as far as they computed enough to tell. The head costs as much as ``head_layers``."""
@@ -114,7 +114,9 @@ class HopTimings:
         for hop in route:
             work, layers = self._work[hop], len(hop.layers)
             row_s = work.rows_s / work.rows / layers if work.rows >= FEW_ROWS else 0.0
-            pass_s = work.passes_s / work.passes if work.passes >= FEW_PASSES else 0.0
+            # The median: one stall must not move the cuts of the next minutes.
+            passes_s = sorted(work.passes_s)
+            pass_s = passes_s[len(passes_s) // 2] if len(passes_s) >= FEW_PASSES else 0.0
             if row_s or pass_s:
                 paces[hop.node_id] = Pace(row_s, pass_s / (layers + head_layers * (hop is route[-1])))
         return paces

@@ -8,6 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.chain.affinity import goes_back
+from meshd.chain.messages import Trace
+from meshd.chain.timing import HopTimings
 from meshd.routing.bandit import BanditPlanner
 from meshd.routing.splits import Guessing, Pace, RequestShape, best_split
 from meshd.vocabulary import Health, Hop, LayerRange
@@ -151,3 +153,11 @@ def test_what_was_measured_counts_before_claims_until_it_is_old():
         return [len(hop.layers) for hop in planner.choose(directory, DIGEST, 30, work=LONG, now=60 + wait_s).hops]
 
     assert (after(2, 1), after(20, 1), after(20, 601)) == ([20, 10], [30], [15, 15])
+
+
+def test_one_stall_does_not_make_a_stage_slow():
+    route, timings = best_split(replicas(4, 4), GUESSED).hops, HopTimings()
+    for second_ms in (*[60] * 30, 3000, *[60] * 30):
+        timings.computed(route, (Trace(60, 60, 0, True), Trace(second_ms, second_ms, 0, True)), 0)
+    first, second = timings.paces(route, head_layers=0).values()
+    assert first == second == Pace(token_s=0.004)
