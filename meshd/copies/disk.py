@@ -52,15 +52,20 @@ class Span(Struct, frozen=True):
 
 @dataclass(slots=True, eq=False)
 class SpanFile:
-    """A span on the disk. ``used`` is the time of its last use, by the wall clock."""
+    """A span on the disk. ``used`` is the time of its last use, by the wall clock. ``sha256`` is that of ``span``."""
 
     path: Path
     span: Span
     size_bytes: int
     used: float
+    sha256: bytes
 
     def pieces(self) -> Iterator[bytes]:
+        """A piece does not say of which conversation it is, so the file must still be the one that ``span`` describes."""
         with self.path.open("rb") as file:
+            if _end_of(file)[1] != self.sha256:
+                raise BadFrame(f"{self.path.name} was replaced")
+            file.seek(0)
             for _ in range(self.span.pieces):
                 (size,) = _LENGTH.unpack(_exactly(file, _LENGTH.size))
                 yield _exactly(file, min(size, self.size_bytes))
@@ -87,13 +92,19 @@ def scan(folder: Path) -> list[SpanFile]:
 def open_untrusted(path: Path) -> SpanFile:
     """Read the description at the end of a file."""
     with path.open("rb") as file:
-        file.seek(-_END.size, os.SEEK_END)
-        size, digest = _END.unpack(_exactly(file, _END.size))
+        size, digest = _end_of(file)
         file.seek(-_END.size - min(size, _MOST_SPAN_BYTES), os.SEEK_END)
         data, status = _exactly(file, min(size, _MOST_SPAN_BYTES)), os.fstat(file.fileno())
     if path.suffix != _SUFFIX or hashlib.sha256(data).digest() != digest:
         raise BadFrame(f"{path.name} is damaged")
-    return SpanFile(path, unpack_untrusted(data, Span), status.st_size, status.st_mtime)
+    return SpanFile(path, unpack_untrusted(data, Span), status.st_size, status.st_mtime, digest)
+
+
+def _end_of(file: BinaryIO) -> tuple[int, bytes]:
+    """The length and the hash of a file's description."""
+    file.seek(-_END.size, os.SEEK_END)
+    size, digest = _END.unpack(_exactly(file, _END.size))
+    return size, digest
 
 
 def _exactly(file: BinaryIO, size: int) -> bytes:
@@ -120,14 +131,15 @@ class SpanWriter(contextlib.AbstractContextManager["SpanWriter"]):
     def finish(self, span: Span, now: float) -> SpanFile:
         """Close the file, and take it out of the system's cache: that memory is the model's."""
         data = pack(span)
-        self.size_bytes += self._file.write(data + _END.pack(len(data), hashlib.sha256(data).digest()))
+        digest = hashlib.sha256(data).digest()
+        self.size_bytes += self._file.write(data + _END.pack(len(data), digest))
         self._file.flush()
         if advise := getattr(os, "posix_fadvise", None):
             os.fsync(self._file.fileno())
             advise(self._file.fileno(), 0, 0, vars(os)["POSIX_FADV_DONTNEED"])
         self._file.close()
         os.utime(self._path, (now, now))
-        return SpanFile(self._path.replace(self._path.with_suffix(_SUFFIX)), span, self.size_bytes, now)
+        return SpanFile(self._path.replace(self._path.with_suffix(_SUFFIX)), span, self.size_bytes, now, digest)
 
     def __exit__(self, *_error: object) -> None:
         with contextlib.suppress(OSError):

@@ -11,11 +11,13 @@ import pytest
 import trio
 
 from meshd.chain.request import GenerationRequest
-from meshd.copies import disk_cache
+from meshd.chain.transcript import Transcript
+from meshd.copies import disk, disk_cache
 from meshd.copies.disk_cache import DiskCache
 from meshd.copies.settings import CopySettings
+from meshd.errors import BadFrame
 from meshd.inference.hash_engine import reference
-from meshd.vocabulary import MB
+from meshd.vocabulary import MB, LayerRange
 from tests.chain.room import LAYERS, node_id, open_room
 from tests.copies.test_rooms import BACK, ENTRY, FRONT, WHOLE, virtual
 
@@ -230,3 +232,16 @@ async def test_a_slow_device_proposes_the_cache(tmp_path, step_ms, proposed):
         await trio.sleep(1)
         assert ("--cache-disk-mb" in " ".join(room.disks[1].warnings)) == proposed
     assert not files(tmp_path)
+
+
+def test_a_file_that_was_replaced_by_another_sound_one_gives_no_piece(tmp_path):
+    def written(ids):
+        with disk.SpanWriter(tmp_path) as writer:
+            writer.add(ids)
+            return writer.finish(disk.Span("", "", LayerRange(0, 1), Transcript("", 1, ids), 0, 1, 1), 0.0)
+
+    one, other = written(b"1111"), written(b"2222")
+    assert list(one.pieces()) == list(disk.open_untrusted(one.path).pieces()) == [b"1111"]
+    one.path.write_bytes(other.path.read_bytes())
+    with pytest.raises(BadFrame, match="was replaced"):
+        next(one.pieces())

@@ -79,6 +79,11 @@ def test_many_seeds_with_the_rooms_list(batch: int) -> None:
 
 
 @pytest.mark.slow
+def test_a_seed_in_which_a_file_of_the_cache_became_another_conversations() -> None:
+    _run(230117824, 1, *SMALL)
+
+
+@pytest.mark.slow
 def test_a_seed_repeats() -> None:
     first, again = (_run(BASE, 1, *SMALL)[0] for _ in range(2))
     assert (first["trace"], first["simulated_s"]) == (again["trace"], again["simulated_s"])
