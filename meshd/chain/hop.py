@@ -48,6 +48,7 @@ from meshd.chain.messages import (
     Step,
     Trace,
     Void,
+    guesses_held,
 )
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Ran, Restore, Run
@@ -129,11 +130,9 @@ def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
 
 def _continuation(step: Step, ran: Ran) -> tuple[int, int] | None:
     """The position behind ``step`` and the id that was drawn for it; None if one of the step's own guesses was wrong."""
-    if not ran.choices:
+    if not ran.choices or not guesses_held(step.guess, ran.choices):
         return None
-    *earlier, last = ran.choices
-    right = all(choice.token == guess for choice, guess in zip(reversed(earlier), reversed(step.guess), strict=False))
-    return (last.position, last.token) if right else None
+    return ran.choices[-1].position, ran.choices[-1].token
 
 
 class _Queued(Struct, frozen=True):

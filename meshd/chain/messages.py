@@ -311,6 +311,11 @@ class Reply(_OfAttempt, frozen=True):
         return structs.replace(self, trail=_short(self.trail))
 
 
+def guesses_held(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
+    """Whether each of a step's ``choices`` but the last is the token that was guessed for the row after it."""
+    return all(choice.token == token for choice, token in zip(reversed(choices[:-1]), reversed(guess), strict=False))
+
+
 class Void(_OfAttempt, frozen=True):
     """A guess was wrong: the speculative steps up to (attempt, seq) are not needed any more."""
 

@@ -21,7 +21,7 @@ from typing import Final
 
 from meshd.chain.drafts import Drafts
 from meshd.chain.head_drafts import HeadDrafts
-from meshd.chain.messages import MAX_GUESS, Reply
+from meshd.chain.messages import MAX_GUESS, Reply, guesses_held
 from meshd.chain.pass_costs import PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
@@ -118,8 +118,7 @@ class Pipeline:
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
             self._costs.learn(reply.trail, now - sent.at, sent.rows, overlapped=sent.overlapped, redoes=self._missed)
-            pairs = zip(reversed(reply.choices[:-1]), reversed(reply.guess), strict=False)
-            self._missed = any(choice.token != guess for choice, guess in pairs)
+            self._missed = not guesses_held(reply.guess, reply.choices)
 
     def _best(self, attempt: Attempt) -> tuple[GuessPlan, Drafts, float] | None:
         best: tuple[GuessPlan, Drafts, float] | None = None
