@@ -19,13 +19,13 @@ from meshd.errors import ModelNotFound, StateError, UsageError
 from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
 from meshd.models.manifest import as_dtype
-from meshd.models.names import ascii_name, find_model
+from meshd.models.names import ascii_name, exact_model
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, stored_name
 
 
 def remove(
-    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names as `meshd list` shows them.")],
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names or digests as `meshd list` shows them.")],
     in_room: Annotated[
         bool | None,
         typer.Option(
@@ -43,7 +43,8 @@ def remove(
     folder = state_dir(state)
     store = background.store(folder, models_dir)
     asks = in_room is None and models_dir is None and can_ask()
-    for meant in dict.fromkeys([store.name_of(model_name(ascii_name(name))) for name in names]):
+    typed = [model_name(ascii_name(name)) for name in names]
+    for meant in dict.fromkeys(meant for name in typed for meant in store.exact_names(name) or [name]):
         served_as = _names_in_room(meant, store, folder)
         if in_room or (asks and served_as and _agrees(meant, folder)):
             _remove_everywhere(meant, served_as, store, folder)
@@ -61,8 +62,9 @@ def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
     from meshd.room_list.messages import Listing
 
     with suppress(StateError):  # the node takes the list from the others
-        names = [each.model.name for each in room_list.read(state).records if each.listing is not Listing.DELETED]
-        stored = meant if meant in store.names() else find_model(meant, [stored_name(name) for name in names])
+        records = room_list.read(state).records
+        names = [each.model.name for each in records if each.listing is not Listing.DELETED]
+        stored = exact_model(meant, [*store.names(), *(each.model.stored_name for each in records)])
         return [name for name in names if stored_name(name) == stored]
     return []
 

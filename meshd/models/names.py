@@ -94,6 +94,37 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
     return next((name for name in names if row is not None and listed(name) is row and is_imported(name)), None)
 
 
+def spellings_of(given: str, known: Iterable[str]) -> list[str]:
+    """The known names that ``given`` spells: in any case, with the hub's host or ``:latest``, or as the catalog's short name.
+
+    Unlike `find_model`, it never adds or drops an organisation or a quantisation.
+    """
+    wanted = set(_spellings(without_host(given).lower()))
+    return sorted({name for name in known if wanted & {name.lower(), HUB_NAMES.get(name, name).lower()}})
+
+
+def exact_model(given: str, known: Iterable[str]) -> str | None:
+    """The name that a deletion of ``given`` means: itself, or the only one that it spells. None if there is none.
+
+    Include the deleted names in ``known``. Else a repeated deletion of ``poet`` would mean ``Poet``.
+    """
+    names = set(known)
+    if given in names:
+        return given
+    spelled = spellings_of(given, names)
+    return spelled[0] if len(spelled) == 1 else None
+
+
+def deletion_hint(given: str, known: Collection[str]) -> str:
+    """``; did you mean X?`` for a name that is not exact enough for a deletion, else ""."""
+    meant = spellings_of(given, known)
+    if not meant and (nearest := find_model(given, known)):
+        meant = [nearest]
+    if meant:
+        return f"; did you mean {' or '.join(meant)}? A deletion takes the exact name"
+    return nearest_model(given, known)
+
+
 def is_imported(name: str) -> bool:
     """Whether a stored name is a short one. Such a model was made of a file, such as Ollama's, and is not the hub's."""
     return name.partition("@")[0] != BUILT_IN and is_short_name(name)

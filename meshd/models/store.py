@@ -12,7 +12,7 @@ Layout under the root (``<state-dir>/models``)::
     *.lock             held while the registry changes, or while a source is pulled
 
 Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by
-a repair; removal unlinks them, so a worker's mapping stays valid. Blocking, standard library only. Errors: ModelNotFound,
+a repair; removal unlinks them, so a worker's mapping stays valid. Blocking. Errors: ModelNotFound,
 ModelRefused, StoreFull, StateError.
 """
 
@@ -22,12 +22,15 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from meshd import system
 from meshd.dtypes import GGUF, SAFETENSORS
@@ -39,7 +42,7 @@ from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
-from meshd.models.names import find_model, nearest_model, without_host
+from meshd.models.names import deletion_hint, exact_model, find_model, nearest_model, spellings_of, without_host
 from meshd.models.projector import with_projector
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
@@ -48,6 +51,7 @@ SLICE_FILES: Final = (
     "slice-*.gguf"  # copies of layers for llama.cpp: earlier versions kept them, now only a fallback makes any
 )
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
+_DIGEST_PREFIX: Final = re.compile(r"[0-9a-f]{8,32}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +142,10 @@ class LocalModel:
         return replace(self, spec=replace(self.spec, context=context))
 
 
+class _Removed(msgspec.Struct):
+    removed: list[str]
+
+
 class ModelStore:
     """Installed models under one root, shared by every process of this device."""
 
@@ -225,24 +233,49 @@ class ModelStore:
             self._write_registry({**registry, name: model.path.name})
         return former
 
-    def remove(self, name: str) -> int:
-        """Remove a model, even a damaged one, and return the bytes freed (0 if another name shares the files). A variant
-        (``@dtype``) has no files and raises ModelNotFound, which protects its base model."""
-        name = self.name_of(name)
+    def exact_names(self, given: str) -> list[str]:
+        """The names that a deletion of ``given`` means: one (see `exact_model`), or all of a digest as `meshd list` shows it."""
+        registry = self._registry()
+        name = exact_model(given, [*registry, *self._removed_names()])
+        if name in registry:
+            return [name]
+        if name is None and _DIGEST_PREFIX.fullmatch(given):
+            names = [name for name, folder in registry.items() if folder.startswith(f"m-{given}")]
+            if len({registry[name] for name in names}) == 1:
+                return sorted(names)
+        return []
+
+    def remove(self, name: str, digest: str | None = None) -> int:
+        """Remove a model, even a damaged one, and return the bytes freed (0 if another name shares the files).
+
+        ``name`` is as in `exact_names`. With ``digest`` (as in `digests`), only that very name goes, and only while it means that
+        model. Raises ModelNotFound, also when it is repeated, and for a variant (``@dtype``), which has no files.
+        """
         with self._changing():
             registry = self._registry()
-            if name not in registry:
-                base, variant, _ = name[:200].partition("@")
-                hint = f": {base} has the files of every dtype" if variant and base in registry else ""
-                hint = hint or nearest_model(base, registry) or ": see `meshd models`"
-                raise ModelNotFound(f"no model {name[:200]!r} in {self.root}{hint}")
-            folder = self.root / registry.pop(name)
-            self._write_registry(registry)
+            names = self.exact_names(name)
+            means_another = digest is not None and registry.get(name) != f"m-{digest}"
+            if not names or means_another:
+                raise self.not_found(name)
+            folder = self.root / registry[names[0]]
+            for each in names:
+                del registry[each]
+            self._write_registry(registry, removed=names)
             if folder.name in registry.values():
                 return 0
             freed = _disk_bytes(folder)
             self._discard(folder)
         return freed
+
+    def not_found(self, name: str) -> ModelNotFound:
+        """The error for a deletion that means nothing here."""
+        names = self.names()
+        base, variant, _ = name[:200].partition("@")
+        if variant and base in names:
+            hint = f": {base} has the files of every dtype"
+        else:
+            hint = deletion_hint(base, names) or ": see `meshd list`"
+        return ModelNotFound(f"no model {name[:200]!r} in {self.root}{hint}")
 
     @contextlib.contextmanager
     def new_folder(self, needed_bytes: int = 0) -> Iterator[Path]:
@@ -413,10 +446,19 @@ class ModelStore:
                     found[name] = manifest_file.parent.name
         return found
 
-    def _write_registry(self, registry: dict[str, str]) -> None:
+    def _removed_names(self) -> list[str]:
+        """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
+        try:
+            return msgspec.json.decode((self.root / "registry.json").read_bytes(), type=_Removed).removed
+        except (OSError, msgspec.DecodeError, UnicodeError):
+            return []
+
+    def _write_registry(self, registry: dict[str, str], removed: Iterable[str] = ()) -> None:
+        gone = {*self._removed_names(), *removed} - set(registry)
+        ambiguous = sorted(name for name in gone if spellings_of(name, registry))
         draft = self.root / f"registry.json.{os.getpid()}"
         with disk_errors(self.root):
-            document = {"format": 1, "models": registry, "sha256": _checksum(registry)}
+            document = {"format": 1, "models": registry, "sha256": _checksum(registry), "removed": ambiguous}
             draft.write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
             system.flush(draft)
             system.replace(draft, self.root / "registry.json")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from meshd.cli import run
 from meshd.errors import ModelNotFound, ModelRefused, StateError, StoreFull
 from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import make_manifest
@@ -109,6 +110,45 @@ def test_removing_frees_the_disk_unless_another_name_shares_it(store: ModelStore
     assert not second.path.exists()
     with pytest.raises(ModelNotFound):
         store.remove("b")
+
+
+@pytest.mark.parametrize(
+    ("name", "other"),
+    [
+        ("poet", "poet:Q8_0"),
+        ("poet", "acme/poet"),
+        ("acme/poet", "poet"),
+        ("poet", "Poet"),
+        ("poet:latest", "poet"),
+        ("qwen3-4b", "Qwen/Qwen3-4B"),
+    ],
+)
+def test_a_repeated_deletion_takes_no_other_model(store: ModelStore, name: str, other: str) -> None:
+    install(store, name)
+    install(store, other, rope_theta=5.0)
+    command = ["rm", name, "--state-dir", str(store.root.parent)]
+    assert [run(command), run(command)] == [0, 1]
+    with pytest.raises(ModelNotFound, match=f"did you mean {other}"):
+        store.remove(name)
+    assert store.names() == [other]
+
+
+def test_a_digest_deletes_a_model_under_all_its_names(store: ModelStore) -> None:
+    digest = install(store, "a").spec.digest
+    install(store, "b")
+    install(store, "c", rope_theta=5.0)
+    command = ["rm", digest[:8], "--state-dir", str(store.root.parent)]
+    assert [run(command), run(command)] == [0, 1]
+    assert store.names() == ["c"]
+
+
+def test_a_deletion_for_one_digest_spares_the_next_model_of_that_name(store: ModelStore) -> None:
+    old = install(store, "m")
+    new = install(store, "m", rope_theta=5.0)
+    for name, digest in (("m", old.spec.digest), ("M", new.spec.digest)):
+        with pytest.raises(ModelNotFound):
+            store.remove(name, digest)
+    assert store.remove("m", new.spec.digest) > 0
 
 
 def test_removing_a_variant_costs_nobody_the_model(store: ModelStore) -> None:
