@@ -7,8 +7,10 @@ ensurepip, which Debian packages apart. It runs under Python 3.8 too, to look fo
 from __future__ import annotations
 
 import argparse
+import base64
 import contextlib
 import csv
+import errno
 import hashlib
 import io
 import os
@@ -22,8 +24,11 @@ import textwrap
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
-from urllib.parse import urljoin, urlsplit
+from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote, urljoin, urlsplit
+
+if TYPE_CHECKING:
+    import ssl
 
 ENGINE_CHOICES: Final = ("auto", "gguf", "torch", "torch-pypi")
 PIP_WHEEL: Final = "pip-25.2-py3-none-any.whl"
@@ -37,8 +42,10 @@ OFFER_VARIABLE: Final = "MESHD_INVITE_OFFER"
 RESTART_VARIABLE: Final = "MESHD_INSTALL_RESTARTS"
 OFFER_PATH: Final = "/llama"  # where an inviting node serves what it offers
 
+_BYTECODE_FILE: Final = "meshd-bytecode.pth"  # in every environment that `make_environment` has made
 _MAX_DOWNLOAD: Final = 1 << 24
 _WINDOWS: Final = os.name == "nt"
+_INSTALLATION: Final = "meshd-env"
 _LN: Final = shutil.which("ln") or "/bin/ln"
 _NO_INDEX: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL"
 
@@ -154,8 +161,11 @@ def pip_problem(output: str) -> str:
         return "its paths are too long for Windows; switch on long paths (LongPathsEnabled in the registry)"
     if "Killed signal terminated" in output:
         return "the compiler ran out of memory; set CMAKE_BUILD_PARALLEL_LEVEL=1, or add swap"
-    errors = re.findall(r"^\s*error: (?!.*for help visit)(.+)", output, re.IGNORECASE | re.MULTILINE) or ["pip failed"]
-    return f"{errors[-1].strip()[:300]}; with PIP_LOG=FILE, pip writes the details there"
+    # Of a crash pip says "ERROR: Exception:". The cause is the last exception of the traceback below that.
+    crashes = re.findall(r"^ .*\n([\w.]+(?::.*)?)\r?$", output.partition("ERROR: Exception:")[2], re.MULTILINE)
+    errors = re.findall(r"^\s*error: (?!.*for help visit)(.+)", output, re.IGNORECASE | re.MULTILINE)
+    causes = crashes or errors or ["pip failed"]
+    return f"{causes[-1].strip()[:300]}; with PIP_LOG=FILE, pip writes the details there"
 
 
 def ensure_pip(python: Path) -> None:
@@ -175,18 +185,100 @@ def ensure_pip(python: Path) -> None:
         wheel.extractall(site)
 
 
+def pip_settings(python: Path | None = None) -> dict[str, str]:
+    """Return the settings of ``pip install`` from its files and variables, by their long names. It needs no pip.
+
+    ``python`` is that of an environment, which may have a file too. Raises InstallFailed.
+    """
+    import configparser  # noqa: PLC0415 - as in `ensure_pip`
+
+    sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
+    for file in _pip_files(python):
+        parser = configparser.RawConfigParser()
+        try:
+            parser.read(file)
+        except (configparser.Error, UnicodeError) as error:
+            raise InstallFailed(
+                f"pip's settings in {file} cannot be read ({type(error).__name__}); correct them"
+            ) from None
+        for name in filter(parser.has_section, sections):
+            sections[name].update(parser.items(name))
+    variables = {name[4:]: value for name, value in os.environ.items() if name.startswith("PIP_")}
+    given = [*sections["global"].items(), *sections["install"].items(), *variables.items()]
+    return {name.lower().replace("_", "-").lstrip("-"): value for name, value in given if value}
+
+
+def _pip_files(python: Path | None) -> list[Path]:
+    """Return the places of pip's settings, as its manual gives them. A later file overrides an earlier one."""
+    home = Path.home()
+    shared = [
+        *(Path(each, "pip") for each in (os.environ.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(":")),
+        Path("/etc"),
+    ]
+    own = [home / ".pip", Path(os.environ.get("XDG_CONFIG_HOME") or home / ".config", "pip")]
+    if _WINDOWS:
+        shared = [Path(os.environ.get("PROGRAMDATA", "C:/ProgramData"), "pip")]
+        own = [home / "pip", Path(os.environ.get("APPDATA", home), "pip")]
+    elif platform.system() == "Darwin":
+        shared = [Path("/Library/Application Support/pip")]
+        own.append(home / "Library/Application Support/pip")
+    named = os.environ.get("PIP_CONFIG_FILE")
+    if named == os.devnull:
+        return []
+    if named and Path(named).exists():
+        own = []
+    folders = [*shared, *own, *(python.parents[1:2] if python else ())]
+    return [
+        *(folder / ("pip.ini" if _WINDOWS else "pip.conf") for folder in folders),
+        *([Path(named)] if named else []),
+    ]
+
+
+def trusted_certificates(settings: Mapping[str, str]) -> ssl.SSLContext:
+    """Return a context that trusts the system's certificates, and those that pip with these ``settings`` does. Raises OSError."""
+    import ssl  # noqa: PLC0415 - as in `ensure_pip`
+
+    context = ssl.create_default_context()
+    bundle = settings.get("cert") or os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE")
+    if bundle and Path(bundle).expanduser().is_dir():
+        context.load_verify_locations(capath=Path(bundle).expanduser())
+    elif bundle:
+        context.load_verify_locations(Path(bundle).expanduser())
+    return context
+
+
 def address_of(project: str, file: str, python: Path | None = None) -> str:
-    """Return the URL of a project's file in the package index that the pip of ``python`` uses. Raises InstallFailed."""
-    settings = (output_of(python, "-Im", "pip", "config", "list") if python else None) or ""
-    configured = re.findall(r"^(?:global|install)\.index-url='(.+)'", settings, re.MULTILINE)
-    index = os.environ.get("PIP_INDEX_URL") or next(reversed(configured), "https://pypi.org/simple")
-    if os.environ.get("PIP_NO_INDEX") or ".no-index=" in settings:
-        raise InstallFailed("pip is set to use no package index")
-    page = f"{index.rstrip('/')}/{project}/"
-    link = re.search(rf'href="([^"#]*{re.escape(file)})["#]', _download(page).decode(errors="replace"))
-    if link is None:
-        raise InstallFailed(f"the package index has no {file}; {_NO_INDEX}")
-    return str(urljoin(page, link[1]))
+    """Return the URL of a project's file, from the places where the pip of ``python`` looks. Raises InstallFailed."""
+    settings = pip_settings(python)
+    places = settings.get("find-links", "").split()
+    if settings.get("no-index", "no").lower() in ("no", "n", "false", "f", "off", "0"):
+        indexes = [settings.get("index-url", "https://pypi.org/simple"), *settings.get("extra-index-url", "").split()]
+        places += [f"{index.rstrip('/')}/{project}/" for index in indexes]
+    failure = InstallFailed(f"the package index has no {file}; {_NO_INDEX}")
+    for place in places:
+        try:
+            if address := _address_at(place, file):
+                return address
+        except InstallFailed as failed:
+            failure = failed
+    raise failure
+
+
+def _address_at(place: str, file: str) -> str | None:
+    """Look for a file in a folder, or among the links of a page."""
+    import urllib.request  # noqa: PLC0415 - as in `ensure_pip`
+
+    if not place.startswith(("http://", "https://")):
+        local = urllib.request.url2pathname(urlsplit(place).path) if place.startswith("file:") else place
+        path = Path(local).expanduser().absolute()
+        if (path / file).is_file():
+            return (path / file).as_uri()
+        page = path / "index.html" if path.is_dir() else path
+        if not page.is_file():
+            return None
+        place = page.as_uri()
+    link = re.search(rf'href="([^"#]*{re.escape(file)})["#]', _download(place).decode(errors="replace"))
+    return urljoin(place, link[1]) if link else None
 
 
 def download_pip() -> bytes:
@@ -198,16 +290,38 @@ def download_pip() -> bytes:
 
 
 def _download(url: str) -> bytes:
+    """Fetch as pip would: through its proxy, with its certificates, and with the login that the URL holds."""
     import http.client  # noqa: PLC0415 - as in `ensure_pip`
+    import ssl  # noqa: PLC0415 - as well
+    import urllib.error  # noqa: PLC0415 - as well
     import urllib.request  # noqa: PLC0415 - as well
 
+    settings = pip_settings()
+    parts = urlsplit(url)
+    login, _, host = parts.netloc.rpartition("@")
     try:
-        with urllib.request.urlopen(url, timeout=30) as response:  # noqa: S310 - the user's index; the hash is checked
+        request = urllib.request.Request(url.replace(parts.netloc, host, 1))  # noqa: S310 - the user's index
+        if login:
+            pair = unquote(login if ":" in login else f"{login}:")
+            request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(pair.encode()).decode()}")
+        context = trusted_certificates(settings)
+        if {host, parts.hostname} & set(
+            settings.get("trusted-host", "").split()
+        ):  # the file's hash is checked all the same
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        proxies = dict.fromkeys(("http", "https"), settings["proxy"]) if "proxy" in settings else None
+        opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler(proxies), urllib.request.HTTPSHandler(context=context)
+        )
+        with opener.open(request, timeout=30) as response:
             return bytes(response.read(_MAX_DOWNLOAD))
     except (OSError, ValueError, http.client.HTTPException) as error:
+        if isinstance(error, urllib.error.HTTPError):
+            error.close()
         reason = str(getattr(error, "reason", type(error).__name__))
         cure = "install ca-certificates and check the date" if "CERTIFICATE" in reason else _NO_INDEX
-        raise InstallFailed(f"pip cannot be fetched from {urlsplit(url).hostname} ({reason}); {cure}") from None
+        raise InstallFailed(f"pip cannot be fetched from {parts.hostname or url} ({reason}); {cure}") from None
 
 
 # --- environments -----------------------------------------------------------------------------------------------------
@@ -219,7 +333,9 @@ def environment() -> Path:
     """Return the link of the installation. It lies beside the state folder, so either can be deleted alone."""
     data = os.environ.get("LOCALAPPDATA" if _WINDOWS else "XDG_DATA_HOME")
     equipped = Path.home() / ".meshd" / "env"  # by earlier versions of mass-equip
-    return equipped if not data and equipped.is_symlink() else Path(data or Path.home() / ".local/share") / "meshd-env"
+    return (
+        equipped if not data and equipped.is_symlink() else Path(data or Path.home() / ".local/share") / _INSTALLATION
+    )
 
 
 def environments(link: Path) -> Path:
@@ -266,17 +382,34 @@ def switch(link: Path, place: Path) -> None:
 
 def set_aside(link: Path) -> Path:
     """Return where a link points. Earlier installers made the environment itself there, which now moves among the others."""
-    if link.is_dir() and link.resolve() == link.parent.resolve() / link.name:
-        environments(link).mkdir(exist_ok=True)
-        link.rename(moved := new_place(link))
-        return moved
-    return link.resolve()
+    is_link = link.resolve() != link.parent.resolve() / link.name  # also a junction
+    if is_link or not link.exists():
+        return link.resolve()
+    if link.name != _INSTALLATION or not link.is_dir():
+        raise FileExistsError(errno.EEXIST, f"meshd did not make {link}, and needs that name; move it away")
+    environments(link).mkdir(exist_ok=True)
+    moved = new_place(link)
+    link.rename(moved)
+    return moved
+
+
+def own_environments(link: Path) -> list[Path]:
+    """Return the environments of a link that meshd has made, and empty folders. Whatever else lies among them is not ours."""
+
+    def is_own(folder: Path) -> bool:
+        marks = [
+            folder / "complete.json",
+            *(site / _BYTECODE_FILE for site in sites(folder)),
+        ]  # the first is mass-equip's
+        return any(map(os.path.exists, marks)) or (os.access(folder, os.R_OK) and not any(folder.iterdir()))
+
+    return [each for each in environments(link).glob("*") if each.is_dir() and not each.is_symlink() and is_own(each)]
 
 
 def delete_others(link: Path, *kept: str) -> None:
     """Delete environments. One that a process runs from stays, because a node starts its workers from there."""
     running = _command_lines()
-    for other in environments(link).glob("*"):
+    for other in own_environments(link):
         if running is not None and other.name not in kept and os.path.normcase(f"{other}{os.sep}") not in running:
             shutil.rmtree(other, ignore_errors=True)
 
@@ -322,7 +455,7 @@ def keep_bytecode(folder: Path) -> None:
     `pip_install` compiles nothing, so every command would otherwise compile all that it imports again.
     """
     for site in sites(folder):
-        (site / "meshd-bytecode.pth").write_text("import sys; sys.dont_write_bytecode = False\n", encoding="ascii")
+        (site / _BYTECODE_FILE).write_text("import sys; sys.dont_write_bytecode = False\n", encoding="ascii")
 
 
 def make_environment(folder: Path, *, shared: bool) -> None:
@@ -426,10 +559,10 @@ def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) ->
     command = command_folders(for_all=for_all)[0] / program.name
     with contextlib.suppress(OSError):  # reported below
         command.parent.mkdir(parents=True, exist_ok=True)
+    if command.exists() and not _leads_to(command, program):
+        return f"{command} is another installation and stays; this one is {program}"
     if _WINDOWS:  # symbolic links need a privilege there
         shutil.copy(program, command)
-    elif command.exists() and command.resolve() != program.resolve():
-        return f"{command} is another installation and stays; this one is {program}"
     elif output_of(*(() if os.access(command.parent, os.W_OK) else sudo), _LN, "-sf", program, command) is None:
         return f"{command} cannot be written; this installation is {program}"
     if command.parent not in map(Path, os.get_exec_path()):
@@ -437,6 +570,13 @@ def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) ->
         return f"{command.parent} is not on your PATH yet; run: {add}"
     first = Path(shutil.which(program.name) or command)
     return "" if first.samefile(command) else f"{first} comes first on your PATH; this installation is {command}"
+
+
+def _leads_to(command: Path, program: Path) -> bool:
+    """On Windows a command is a launcher, which holds the path of its environment's Python."""
+    if _WINDOWS:
+        return f"\\{_INSTALLATION}".encode() in command.read_bytes()
+    return command.resolve() == program.resolve()
 
 
 # --- the installer ----------------------------------------------------------------------------------------------------

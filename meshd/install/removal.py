@@ -8,7 +8,15 @@ import sys
 from pathlib import Path
 
 from meshd.install import shell
-from meshd.install.bootstrap import InstallFailed, environment, environments, links_to, note, set_aside
+from meshd.install.bootstrap import (
+    InstallFailed,
+    environment,
+    environments,
+    links_to,
+    note,
+    own_environments,
+    set_aside,
+)
 
 
 def require_own() -> None:
@@ -36,11 +44,23 @@ def remove() -> list[Path]:
         )
     try:
         # The link goes first: a deletion that is interrupted must not leave something that looks like an installation.
-        set_aside(link)
+        in_use = set_aside(link)
         link.unlink(missing_ok=True)
         if environments(link).exists():
-            note(f"deleting {environments(link)}")
-            shutil.rmtree(environments(link))
+            _delete_environments(link, in_use)
     except OSError as error:
         raise InstallFailed(f"{error.filename} cannot be deleted ({error.strerror}); delete it by hand") from None
     return [*commands, link]
+
+
+def _delete_environments(link: Path, in_use: Path) -> None:
+    folder = environments(link)
+    note(f"deleting {folder}")
+    own = own_environments(link)
+    for each in list(folder.iterdir()):
+        if each in own or (each.name == in_use.name and not each.is_symlink()):
+            shutil.rmtree(each)
+    if others := sorted(each.name for each in folder.iterdir()):
+        note(f"{folder} stays, because meshd did not make {', '.join(others)}")
+    else:
+        folder.rmdir()
