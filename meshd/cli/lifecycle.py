@@ -110,6 +110,8 @@ def _meet(room: Client, name: str) -> None:
 
 def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> None:
     """Restart this device's node, or start it. It hands its answers over, keeps its models, and runs what is installed now."""
+    if not url:
+        state = own_node.state_to_control(state)
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")

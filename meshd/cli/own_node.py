@@ -21,7 +21,7 @@ from meshd.client import NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
 from meshd.identity.state_folder import holder_of
-from meshd.install.services.choice import controlled
+from meshd.install.services.choice import controlled, state_for_root
 
 MEET_S: Final = 15.0
 DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
@@ -45,6 +45,13 @@ def explained(error: NoEntry) -> NoEntry:
             cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows how it ended"
             return NoEntry(f"this device's node ({own}) is stopped: {cure}")
     return error
+
+
+def state_to_control(given: Path | None) -> Path | None:
+    """Return the state folder for stopping or starting the node. Under sudo the default one is root's, and has no node."""
+    if given is not None or os.environ.get("MESHD_STATE_DIR"):
+        return given
+    return state_for_root(state_dir(None))
 
 
 def start(folder: Path) -> RunningNode:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from meshd.cli import background
+from meshd.cli import background, own_node
 from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir, warn
 from meshd.cli.install import reported
 from meshd.cli.model_state import Document, models_of, own_model, present
@@ -53,6 +53,8 @@ def stop(
     """Unload a model on this device. Without a model, end this device's node. Other nodes take over running answers.
 
     If other devices run the model too, it asks at a terminal whether they are to stop it as well."""
+    if model is None and not url:
+        state = own_node.state_to_control(state)
     folder, foreign = state_dir(state), foreign_urls(url, state)
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")

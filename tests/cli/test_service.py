@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import invite, run, service
+from meshd.cli import background, invite, own_node, run, service
 from meshd.fleet.device import service as device
 from meshd.identity.state_folder import StateFolder
+from meshd.install import shell
 from meshd.install.services import boot_files
 from meshd.install.services import systemd as systemd_unit
 from meshd.install.services.choice import AUTHOR, choose
@@ -196,3 +197,47 @@ def test_a_user_without_a_name_has_no_service_to_stop(
     monkeypatch.setattr("getpass.getuser", nameless)
     assert run(["stop", "--state-dir", str(tmp_path)]) == 0
     assert "no node runs" in capsys.readouterr().out
+
+
+@pytest.fixture
+def system_unit(told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The state folder of a system unit's node, which is not that of the caller."""
+    monkeypatch.setattr(systemd_unit, "has_systemd", lambda: True)
+    monkeypatch.setattr(systemd_unit, "SYSTEM_UNIT", tmp_path / "meshd.service")
+    monkeypatch.setattr(own_node, "of_service", lambda folder: background.RunningNode(folder, "", "77"))
+    monkeypatch.setattr(background, "start", lambda *_: pytest.fail("a second node is started"))
+    for name in ("MESHD_STATE_DIR", "XDG_DATA_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / "meshd.service").write_text(boot_files.unit(Path("/bin/true"), tmp_path / "pi", user="pi"))
+    return tmp_path / "pi"
+
+
+@pytest.mark.parametrize("command", ["stop", "restart"])
+def test_without_root_the_system_unit_is_left_alone_and_the_command_is_named(
+    told, system_unit, monkeypatch, capsys, command
+):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(shell, "privilege", lambda: "user")
+    assert run([command, "--state-dir", str(system_unit)]) == 1
+    assert f"`sudo systemctl {command} meshd`" in capsys.readouterr().err
+    assert f"systemctl {command}" not in told()
+
+
+@pytest.mark.parametrize("command", ["stop", "restart"])
+def test_under_sudo_the_system_unit_is_meant(told, system_unit, monkeypatch, command):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(shell, "privilege", lambda: "root")
+    assert run([command]) == 0
+    assert f"systemctl {command} meshd" in told()
+
+
+def test_a_system_unit_may_write_to_the_folder_of_its_models(system_unit, tmp_path, monkeypatch):
+    monkeypatch.setattr(shell, "privilege", lambda: "root")
+    system_unit.mkdir()
+    (system_unit / "meshd.toml").write_text(f'models-dir = "{tmp_path}/disk/my models"\n')
+    unit = choose(per_user=False, state=system_unit)
+    assert "cannot make" in unit.warning()
+    unit.register()
+    assert f'ReadWritePaths="-{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
+    assert f'RequiresMountsFor="{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
+    assert unit.warning() == ""

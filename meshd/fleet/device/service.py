@@ -36,7 +36,8 @@ def kind() -> str:
 def uninstall() -> None:
     """Remove the service, and the line in the crontab from a time before the device had systemd."""
     chosen().uninstall()
-    script.remove_cron_line()
+    if any((folder / "run").exists() for folder in (keepalive.folder_of(places.state()), places.home())):
+        script.remove_cron_line()
 
 
 def boot_warning() -> str:

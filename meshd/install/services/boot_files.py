@@ -5,6 +5,7 @@ With systemd this is a unit. Otherwise cron or Termux:Boot starts `run`, a scrip
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 
@@ -12,11 +13,31 @@ from meshd.install.services.keepalive import STOP_S, WATCHDOG_S
 
 CRON_MARK = "# meshd"
 
+# How every version has written them. A file or a line that does not match is somebody else's.
+OWN_UNIT = re.compile(r"\A# Written by (meshd service install|mass-equip); overwritten by its next run\.")
+OWN_TERMUX_SCRIPT = re.compile(r"\A#!.*\nsetsid .+/run'? >/dev/null 2>&1 &\n\Z")
+_OWN_CRON_LINE = re.compile(rf"^@reboot setsid .+/run'? >/dev/null 2>&1 {CRON_MARK}$\n?", re.MULTILINE)
 
-def unit_word(text: str) -> str:
-    """Quote an ExecStart argument for systemd, escaping % (specifier), $ (variable), quotes and backslashes."""
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return f'"{escaped}"'
+
+def unit_path(path: Path, prefix: str = "") -> str:
+    """Quote a path for a unit. systemd reads % as a specifier there."""
+    escaped = str(path).replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{prefix}{escaped}"'
+
+
+def unit_argument(path: Path) -> str:
+    """Quote an argument of ExecStart. There alone, and not in the program's path, systemd also reads $ as a variable."""
+    return unit_path(path).replace("$", "$$")
+
+
+def cron_word(path: Path) -> str:
+    """Quote a path for a crontab.
+
+    cron reads % as a line break, even within quotes, and some versions halve two backslashes. So each stands apart: an
+    escaped % outside the quotes also suits a cron that passes it on as it is.
+    """
+    pieces = re.findall(r"[%\\]|[^%\\]+", str(path))
+    return "".join("\\%" if piece == "%" else shlex.quote(piece) for piece in pieces)
 
 
 # Sandboxing for system units; a user unit may not set most of it.
@@ -37,27 +58,31 @@ Environment=XDG_CACHE_HOME=/var/cache/meshd
 """
 
 
-def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equip") -> str:
+def unit(meshd: Path, state: Path, *, user: str | None, author: str = "mass-equip", models: Path | None = None) -> str:
     """Return the systemd unit: a system unit running as ``user``, or a user unit if None.
 
     The daemon notifies readiness and feeds the watchdog, so systemd restarts it after a hang or a crash. A system unit may write
-    only to its state folder.
+    only to its state folder, and to the folder of its ``models``, whose disk it waits for.
     """
     who = f"User={user}\n" if user else ""
-    walls = f"{_WALLS}ReadWritePaths={unit_word(str(state))}\n" if user else ""
+    walls = f"{_WALLS}ReadWritePaths={unit_path(state)}\n" if user else ""
+    mounts = ""
+    if user and models:
+        walls += f"ReadWritePaths={unit_path(models, '-')}\n"  # with a minus it may be missing
+        mounts = f"RequiresMountsFor={unit_path(models)}\n"
     return f"""\
 # Written by {author}; overwritten by its next run.
 [Unit]
 Description=meshd, a node of the room
 After=network-online.target
 Wants=network-online.target
-StartLimitIntervalSec=0
+{mounts}StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
 WatchdogSec={WATCHDOG_S}
-{who}ExecStart={unit_word(str(meshd))} start --state-dir {unit_word(str(state))}
+{who}ExecStart={unit_path(meshd)} start --state-dir {unit_argument(state)}
 Restart=always
 RestartSec=2
 RestartPreventExitStatus=2
@@ -91,13 +116,15 @@ exec {shlex.join(map(str, (meshd.with_name("python3"), "-I", supervisor, state, 
 
 def cron_table(before: str, home: Path) -> str:
     """The user's crontab with our line in it, once; every other line as it was."""
-    return without_cron_line(before) + f"@reboot setsid {shlex.quote(str(home / 'run'))} >/dev/null 2>&1 {CRON_MARK}\n"
+    kept = without_cron_line(before)
+    if kept and not kept.endswith("\n"):
+        kept += "\n"
+    return kept + f"@reboot setsid {cron_word(home / 'run')} >/dev/null 2>&1 {CRON_MARK}\n"
 
 
 def without_cron_line(before: str) -> str:
     """Return the crontab without meshd's line."""
-    kept = [line for line in before.splitlines() if not line.endswith(CRON_MARK)]
-    return "".join(f"{line}\n" for line in kept)
+    return _OWN_CRON_LINE.sub("", before)
 
 
 def termux_script(home: Path) -> str:

@@ -11,6 +11,7 @@ from typing import Final
 
 from meshd import system
 from meshd.config import default_state_dir
+from meshd.identity.state_folder import holder_of
 from meshd.install import overlay
 from meshd.install.bootstrap import is_termux, lasting
 from meshd.install.services import systemd
@@ -46,9 +47,17 @@ def installed(state: Path) -> Service | None:
 
 
 def controlled(state: Path) -> FileService | None:
-    """Return that service if this user can stop and start it without removing it."""
+    """Return that service if it can be stopped and started without being removed."""
     service = installed(state)
-    return service if isinstance(service, FileService) and (service.per_user or system.is_admin()) else None
+    return service if isinstance(service, FileService) else None
+
+
+def state_for_root(own: Path) -> Path | None:
+    """Return the state folder of the system unit, if this is root and has no node in its ``own`` folder."""
+    has_own_node = holder_of(own) is not None or installed(own) is not None
+    if has_own_node or not system.is_admin():
+        return None
+    return systemd.system_unit_state()
 
 
 def _state_of(owner: str) -> Path:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import plistlib
+import re
 import sys
 from html import escape
 from pathlib import Path
@@ -11,10 +12,11 @@ from typing import Final
 from meshd.install import shell
 from meshd.install.bootstrap import lasting
 from meshd.install.services import keepalive
-from meshd.install.services.service import PATIENCE_S, Service, wait_until
+from meshd.install.services.service import PATIENCE_S, Service, require_own, wait_until
 
 _LABEL: Final = "meshd"
 _DAEMONS: Final = Path("/Library/LaunchDaemons")
+_OWN_JOB: Final = re.compile(f"<string>{keepalive.ANY_VERSION}</string>")
 
 
 class LaunchdJob(Service):
@@ -30,6 +32,7 @@ class LaunchdJob(Service):
         return f"<string>{escape(str(self.state), quote=False)}</string>" in shell.read(self.file)
 
     def install(self) -> None:
+        require_own(self.file, _OWN_JOB)
         self._unload()
         self.file.parent.mkdir(parents=True, exist_ok=True)
         self.file.write_bytes(self._definition())
@@ -46,6 +49,7 @@ class LaunchdJob(Service):
         wait_until(self.pid, f"the service does not run: see `{self.log}` and `launchctl print {self._target}`")
 
     def uninstall(self) -> None:
+        require_own(self.file, _OWN_JOB)
         self._unload()
         self.file.unlink()
 

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import Final
 
 from meshd import system
 from meshd.identity.state_folder import write_whole
 from meshd.install import bundle, shell
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files, keepalive
-from meshd.install.services.service import FileService, stop
+from meshd.install.services.service import FileService, require_own, stop
+
+_CRONTAB_S: Final = 60.0
+# What `crontab -l` says if the user has no table: Vixie's cron and its heirs, fcron, BusyBox.
+_NO_TABLE: Final = re.compile(r"no crontab for|has no fcrontab|can't open '.*': No such file")
 
 
 class BareScript(FileService):
@@ -97,7 +104,12 @@ class TermuxBoot(BareScript):
 
     manager = "termux"
 
+    def register(self) -> None:
+        require_own(self._boot_script, boot_files.OWN_TERMUX_SCRIPT)
+        super().register()
+
     def uninstall(self) -> None:
+        require_own(self._boot_script, boot_files.OWN_TERMUX_SCRIPT)
         super().uninstall()
         shell.run(["termux-wake-unlock"])  # the script took the wake lock
 
@@ -108,8 +120,12 @@ class TermuxBoot(BareScript):
             "to start at boot, install the Termux:Boot app, open it once, and turn off battery optimisation for Termux"
         )
 
+    @property
+    def _boot_script(self) -> Path:
+        return Path.home() / ".termux/boot/meshd"
+
     def _files(self) -> dict[Path, str]:
-        return {**super()._files(), Path.home() / ".termux/boot/meshd": boot_files.termux_script(self.file.parent)}
+        return {**super()._files(), self._boot_script: boot_files.termux_script(self.file.parent)}
 
 
 def earlier_supervisor(folder: Path) -> int | None:
@@ -125,9 +141,38 @@ def remove_cron_line() -> None:
 
 
 def _crontab() -> str:
-    table = shell.run(["crontab", "-l"])
-    return table.text if table.code == 0 else ""  # crontab -l fails if there is no crontab yet
+    """Return the user's table. Only a table that is known to be missing counts as empty: a new one replaces all of it."""
+    if shutil.which("crontab") is None:
+        return ""
+    try:
+        return _run_crontab("-l")
+    except InstallFailed as failed:
+        if _NO_TABLE.search(str(failed)):
+            return ""
+        raise InstallFailed(f"the crontab cannot be read, and stays as it is: {failed}") from None
 
 
 def _set_crontab(table: str) -> None:
-    shell.must(["crontab", "-"], "the crontab cannot be changed", text=table)
+    try:
+        _run_crontab("-", table)
+    except InstallFailed as failed:
+        raise InstallFailed(f"the crontab cannot be changed: {failed}") from None
+
+
+def _run_crontab(flag: str, table: str = "") -> str:
+    """Unlike `shell.run`, this keeps every byte of a table, and keeps warnings out of it."""
+    try:
+        done = subprocess.run(  # noqa: S603 - our own arguments
+            ["crontab", flag],  # noqa: S607 - wherever the system has it
+            input=os.fsencode(table),
+            capture_output=True,
+            timeout=_CRONTAB_S,
+            env={**os.environ, "LC_ALL": "C"},
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise InstallFailed(str(error)) from None
+    if done.returncode:
+        said = (done.stderr or done.stdout).decode(errors="replace")
+        raise InstallFailed(" ".join(said.split()) or f"exit status {done.returncode}")
+    return os.fsdecode(done.stdout)

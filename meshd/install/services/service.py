@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shlex
 import shutil
 import sys
@@ -86,6 +88,10 @@ class FileService(Service):
     def install(self) -> None:
         if not self.program.exists():
             raise InstallFailed(f"no {self.program}: install meshd with pip into the environment of {sys.executable}")
+        if re.search(r"[\r\n]", f"{self.state}{self.program}"):
+            raise InstallFailed(
+                f"no service can name a path with a line break: {str(self.state)!r}; choose another folder"
+            )
         self.register()
         self.start()
 
@@ -104,6 +110,12 @@ class FileService(Service):
     @abstractmethod
     def stop(self) -> None:
         """Stop the node if this service runs it, and wait for its end."""
+
+
+def require_own(file: Path, written: re.Pattern[str]) -> None:
+    """Raise if there is a file outside the state folder that does not read as meshd has ``written`` it."""
+    if os.path.lexists(file) and not written.search(shell.read(file)):
+        raise InstallFailed(f"meshd did not write {file}, and leaves it as it is; move it away, then run this again")
 
 
 def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import os
+import re
 from pathlib import Path
 from typing import Final
 
+from meshd import system, user_text
 from meshd.install import shell
+from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files
-from meshd.install.services.service import PATIENCE_S, FileService
+from meshd.install.services.service import PATIENCE_S, FileService, require_own
 
 SYSTEM_UNIT: Final = Path("/etc/systemd/system/meshd.service")
-_WRITE: Final = 'umask 022 && mkdir -p "${0%/*}" && cat > "$0.new" && mv "$0.new" "$0"'  # in a shell, for sudo
+# In a shell, for sudo.
+_WRITE: Final = (
+    'umask 022 && mkdir -p "${0%/*}" && new=$(mktemp "$0.XXXXXX") && cat > "$new" && chmod 644 "$new" && mv "$new" "$0"'
+)
 
 
 def has_systemd() -> bool:
@@ -32,7 +39,7 @@ class SystemdUnit(FileService):
         return " ".join(["journalctl", *self._scope, "-u meshd -f"])
 
     def is_installed(self) -> bool:
-        return f"--state-dir {boot_files.unit_word(str(self.state))}" in shell.read(self.file)
+        return f"--state-dir {boot_files.unit_argument(self.state)}" in shell.read(self.file)
 
     def is_current(self) -> bool:
         return (
@@ -41,6 +48,10 @@ class SystemdUnit(FileService):
         )
 
     def register(self) -> None:
+        require_own(self.file, boot_files.OWN_UNIT)
+        if models := self._models_dir():  # the unit opens only a folder that is there; `warning` tells if it is not
+            as_owner = ["runuser", "-u", self.owner, "--"] if system.is_admin() else []
+            shell.run([*as_owner, "mkdir", "-p", models])
         failure = f"{self.file} cannot be written"
         shell.must(["sh", "-c", _WRITE, self.file], failure, text=self._text(), privileged=not self.per_user)
         self._systemctl("daemon-reload")
@@ -52,23 +63,24 @@ class SystemdUnit(FileService):
         self._systemctl("restart", "meshd")
 
     def stop(self) -> None:
-        if self.file.exists():
-            shell.run(["systemctl", *self._scope, "stop", "meshd"], timeout_s=PATIENCE_S, privileged=not self.per_user)
+        if self._is_active():
+            self._systemctl("stop", "meshd")
 
     def uninstall(self) -> None:
         if self.file.exists():
+            require_own(self.file, boot_files.OWN_UNIT)
             self._systemctl("disable", "--now", "meshd")
             shell.must(["rm", "-f", self.file], f"{self.file} cannot be removed", privileged=not self.per_user)
             self._systemctl("daemon-reload")
 
     def pid(self) -> int | None:
-        if not self.file.exists():
-            return None
-        shown = shell.run(["systemctl", *self._scope, "show", "meshd", "--property=MainPID,ActiveState"]).text
-        facts = dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
-        return int(facts.get("MainPID") or 0) or None
+        return int(self._facts().get("MainPID") or 0) or None
 
     def warning(self) -> str:
+        if (models := self._models_dir()) and not os.path.isdir(models):  # noqa: PTH112 - never raises
+            return (
+                f"{self.owner} cannot make {models} (models_dir): make it, give it to {self.owner}, and run this again"
+            )
         if not self.per_user or "Linger=yes" in shell.run(["loginctl", "show-user", self.owner]).text:
             return ""
         return "it starts at your login, not at boot: `sudo loginctl enable-linger $USER` fixes that"
@@ -77,9 +89,46 @@ class SystemdUnit(FileService):
     def _scope(self) -> list[str]:
         return ["--user"] if self.per_user else []
 
+    def _facts(self) -> dict[str, str]:
+        if not self.file.exists():
+            return {}
+        shown = shell.run(["systemctl", *self._scope, "show", "meshd", "--property=MainPID,ActiveState"]).text
+        return dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
+
+    def _is_active(self) -> bool:
+        """Between two starts a unit has no process, and is active all the same."""
+        facts = self._facts()
+        return bool(facts) and facts.get("ActiveState") not in ("inactive", "failed")
+
+    def _models_dir(self) -> Path | None:
+        """Return the setting of a system unit's node, as that node reads it. The node reports settings that are wrong."""
+        if self.per_user:
+            return None
+        try:
+            settings = user_text.parse_toml(user_text.read(self.state / "meshd.toml"))
+        except (OSError, user_text.Unreadable):
+            return None
+        given = next((value for key, value in settings.items() if user_text.find_key(key, ["models_dir"])), "")
+        text = user_text.unquoted(str(given))
+        if not text or re.search(r"[\0\r\n]", text):
+            return None
+        in_home = re.sub(r"^~(?=/|$)", lambda _: f"~{self.owner}", text)  # under sudo, ~ alone would be root's
+        return Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - never raises
+
     def _text(self) -> str:
-        return boot_files.unit(self.program, self.state, user=None if self.per_user else self.owner, author=self.author)
+        user = None if self.per_user else self.owner
+        return boot_files.unit(self.program, self.state, user=user, author=self.author, models=self._models_dir())
 
     def _systemctl(self, *words: str) -> None:
-        command, cure = ["systemctl", *self._scope, *words], f"{self.log} shows more"
-        shell.must(command, cure=cure, timeout_s=PATIENCE_S + 90, privileged=not self.per_user)
+        command = ["systemctl", *self._scope, *words]
+        if not (self.per_user or system.is_admin()) and shell.privilege() == "user":
+            raise InstallFailed(
+                f"this device's node is a system service, so that needs root: `sudo {' '.join(command)}`"
+            )
+        shell.must(command, cure=f"{self.log} shows more", timeout_s=PATIENCE_S + 90, privileged=not self.per_user)
+
+
+def system_unit_state() -> Path | None:
+    """Return the state folder of the system unit's node, if there is such a unit."""
+    found = re.search(r'^ExecStart=.* --state-dir "(.+)"$', shell.read(SYSTEM_UNIT), re.MULTILINE)
+    return Path(re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1])) if found else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from html import escape
@@ -64,6 +65,7 @@ class ScheduledTask(Service):
         self.state.mkdir(parents=True, exist_ok=True)  # from an elevated terminal, 0o700 admits administrators only
 
     def install(self) -> None:
+        _require_own_task()
         draft = self.file.with_name("task.new.xml")
         draft.write_text(self._definition(), encoding="utf-16")
         try:
@@ -76,6 +78,7 @@ class ScheduledTask(Service):
         wait_until(self.pid, f"the service does not run: see `{self.log}` and the task in Task Scheduler")
 
     def uninstall(self) -> None:
+        _require_own_task()
         if shell.run(["schtasks", "/Query", "/TN", _NAME]).code == 0:
             shell.must(["schtasks", "/Delete", "/TN", _NAME, "/F"], timeout_s=PATIENCE_S, cure=_ELEVATE)
         self._stop()
@@ -104,4 +107,14 @@ class ScheduledTask(Service):
             logon="InteractiveToken" if self.per_user else "S4U",  # S4U: without a login or a stored password
             python=escape(str(lasting(windowless if windowless.exists() else Path(sys.executable)))),
             arguments=escape(subprocess.list2cmdline(keepalive.arguments(self.state))),
+        )
+
+
+def _require_own_task() -> None:
+    """Raise if somebody else has made a task of our name."""
+    task = shell.run(["schtasks", "/Query", "/TN", _NAME, "/XML"])
+    definition = task.text.replace("\0", "")  # it may come as UTF-16
+    if task.code == 0 and not re.search(keepalive.ANY_VERSION, definition):
+        raise InstallFailed(
+            f"meshd did not make the task {_NAME}, and leaves it as it is; remove it in Task Scheduler first"
         )
