@@ -9,11 +9,14 @@ SLOW := (daemon or netns or browser or model or torch or slow)
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo model test test-slow test-all test-system lint lint-platforms docs bench soak clean
+LANES := $(patsubst tests/lanes/test_%.py,test-%,$(wildcard tests/lanes/test_*.py))
+
+.PHONY: help demo model test test-slow test-all test-system $(LANES) lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
 	@grep -E '^[a-z-]+:.*##' Makefile | sed -E 's/:.*## /\t/' | expand -t 14
+	@echo "lanes, for other devices (CONTRIBUTING.md): $(LANES)"
 
 .venv/ready: pyproject.toml constraints.txt
 	@echo "== setting up .venv (a few minutes the first time: torch is large)"
@@ -43,6 +46,10 @@ test-all: test test-slow ## both
 
 test-system: .venv/system/ready ## the tests of links, rooms and fleets under the system's own Python
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links tests/room tests/fleet
+
+# A lane sets itself up, and says meanwhile what it builds.
+$(LANES): test-%: model
+	$(BIN)/python -m pytest -v -s -o faulthandler_timeout=0 tests/lanes/test_$*.py
 
 # Its ssl module may behave differently. Where both have one ABI, it uses the packages of .venv.
 .venv/system/ready: .venv/ready

@@ -29,6 +29,8 @@ ROOMS = frozenset({"daemon", "netns"})
 PLACED = pytest.StashKey[bool]()
 OWN_PORTS = 500
 
+collect_ignore = ["lanes"]  # a lane runs only when its file is named
+
 os.environ["MESHD_YIELD"] = "false"  # on a developer's laptop, nodes would step back for the tests
 # No node of a test changes the environment of the tests, or asks GitHub for an archive.
 os.environ.update(MESHD_INSTALL_ENGINE="false", MESHD_LLAMA_MIRROR="http://127.0.0.1:1")
