@@ -101,21 +101,10 @@ def test_the_slices_of_earlier_versions_are_removed_unless_they_are_in_use(kept:
     assert not used.exists()
 
 
-def write_slice(folder: Path, layers: LayerRange, path: Path, **more: Any) -> Path:
-    piece = slice_of(folder, layers, **more)
+def write_slice(folder: Path, layers: LayerRange, path: Path) -> Path:
+    piece = slice_of(folder, layers)
     write_gguf(path, piece.metadata, piece.parts, lambda _part: None)
     return path
-
-
-def test_dequantized_weights_are_those_that_the_blocks_stand_for(kept: StoredModel, tmp_path: Path) -> None:
-    def dequantize(data: bytes, kind: Any) -> Any:
-        return gguf.quants.dequantize(np.frombuffer(data, np.uint8), kind)
-
-    write_slice(kept.path, LayerRange(0, 1), tmp_path / "wide", dequantize=dequantize)
-    original = {tensor.name: tensor for tensor in gguf.GGUFReader(tmp_path / "tiny-Q4.gguf").tensors}
-    wide = {tensor.name: tensor for tensor in gguf.GGUFReader(tmp_path / "wide").tensors}
-    tensor = original["blk.0.ffn_down.weight"]
-    np.testing.assert_array_equal(wide[tensor.name].data, gguf.quants.dequantize(tensor.data, tensor.tensor_type))
 
 
 def test_layers_come_from_a_neighbour_and_an_older_version_gets_none(kept: StoredModel, tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 import numpy as np
 
 from meshd.errors import EngineFailed
+from meshd.inference.llama_engine import float32
 from meshd.inference.llama_engine.cell_lists import ListedAttention, lacks_cell_list
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
@@ -49,6 +50,7 @@ class Pass:
     """What one pass computes. Rows replace the result of the node ``entry``, and the result of the node ``leave`` comes back.
     ``earlier`` and ``later``: the nodes before and after these must be computed too. ``joined``: the rows all see each other.
     ``hidden``: each row of logits is followed by the hidden state that it was made of, which a draft head needs.
+    ``precise``: products do not round their rows (`float32.py`).
 
     ``rotary`` replaces the positions by which M-RoPE rotates the rows (int32, ``[4, n]``). The library would also file a picture
     under these, all at one position. Here every row keeps a position of its own, so states are cut and copied as for text.
@@ -62,6 +64,7 @@ class Pass:
     rotary: bytes = field(default=b"", compare=False)
     joined: bool = False
     hidden: bool = False
+    precise: bool = False
 
 
 class Evaluator(Protocol):
@@ -160,6 +163,15 @@ def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor])
     return found[::-1]
 
 
+def _outside(what: Pass, node: GgmlTensor, backend: CpuBackend) -> Callable[[GgmlTensor], None] | None:
+    """What computes a product outside the graph; None for any other node."""
+    if what.precise and float32.rounds_rows(node):
+        return partial(float32.multiply, backend)
+    if node.op == operator("MUL_MAT") and what.matmul and node.src[0] in what.matmul.outside and all(node.ne):
+        return what.matmul.multiply
+    return None
+
+
 class _Program:
     """The nodes of a pass as graphs, with the few steps that Python takes between them."""
 
@@ -180,8 +192,8 @@ class _Program:
         for node in nodes:
             if node.name == entry:
                 then(partial(self._enter, node.rows()))
-            elif node.op == product and matmul and node.src[0] in matmul.outside and all(node.ne):
-                then(partial(matmul.multiply, node))
+            elif multiply := _outside(what, node, backend):
+                then(partial(multiply, node))
             elif node.op == product and matmul and node.src[0] in matmul.groups:
                 waiting += in_groups(node, matmul.groups[node.src[0]])
             elif lacks_cell_list(node):

@@ -24,10 +24,10 @@ import numpy as np
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import gpus, load_backends
-from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function
+from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function, tensors_are_known
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.slices import GgufSlice
-from meshd.inference.llama_engine.weights import ModelWeights, can_fill, rescale_attention
+from meshd.inference.llama_engine.weights import ModelWeights, rescale_attention
 from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
@@ -107,7 +107,7 @@ class Model:
         options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
         with contextlib.ExitStack() as held:
-            if can_fill():  # a GPU's backend takes tensors from one thread only
+            if tensors_are_known():  # a GPU's backend takes tensors from one thread only
                 self.handle = _load_in_place(piece, options, held, 1 if gpu else threads, progress)
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)

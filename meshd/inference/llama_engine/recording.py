@@ -16,7 +16,6 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 _RECORDING_BYTES: Final = 64 * MB
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
 _RECORDED_LAYERS: Final = 8
-_DEQUANTIZED_GROWTH: Final = 8  # 4 bits to 32
 
 
 def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
@@ -33,8 +32,7 @@ def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> 
     """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
     rules = architecture_of(read_facts(folder).values)
     together = not rules.recurrent and tensors_are_known()
-    size = max(spec.layer_bytes) * (_DEQUANTIZED_GROWTH if precise else 1)
-    count = min(max(_RECORDED_WEIGHTS_BYTES // size, 1), _RECORDED_LAYERS) if together else 1
+    count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _RECORDED_LAYERS) if together else 1
     count = spec.num_layers if rules.uncut else count
     for layer in range(start, spec.num_layers, count):
         here = LayerRange(layer, min(layer + count, spec.num_layers))

@@ -19,7 +19,7 @@ import numpy as np
 from meshd.errors import Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
 from meshd.inference.llama_engine.graph import LOGITS, Pass
-from meshd.inference.llama_engine.library import Context, Model, dequantize
+from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import GgufSlice, slice_of
@@ -50,7 +50,7 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 
 @dataclass(frozen=True, slots=True)
 class SegmentSettings:
-    """How all segments of a stage compute. ``precise``: in float32, from dequantized weights, as a qspec needs it.
+    """How all segments of a stage compute. ``precise``: in float32, as a qspec needs it.
     ``before_growth``: see `PoolShape`. ``window``: the span of a `WindowCache`, or 0 for none."""
 
     metadata: Metadata
@@ -82,7 +82,7 @@ class Segment:
         self._rules = architecture_of(settings.metadata)
         self._blocks = layout_of(settings.metadata, layers).real
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
-        piece = slice_of(folder, layers, dequantize=dequantize if settings.precise and not self._rules.uncut else None)
+        piece = slice_of(folder, layers)
         self._most_rows = PASS_ROWS
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         self.windows: WindowCache | None = None
@@ -185,6 +185,7 @@ class Segment:
             rotary,
             joined,
             hidden and wanted is not None,
+            self._settings.precise,
         )
         try:
             out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)

@@ -14,13 +14,11 @@ import secrets
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from meshd import system
-from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo
 from meshd.models.files import disk_errors
@@ -45,11 +43,8 @@ from meshd.models.spec import open_folder
 from meshd.models.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
-Dequantize = Callable[[bytes, IntEnum], Any]
-"""Dequantises blocks to a float32 array."""
-
 STAND_IN_TOKENS: Final = 32
-_PIECE_BYTES: Final = 256 << 10  # dequantized, a piece still fits the processor's cache
+_PIECE_BYTES: Final = 256 << 10
 _SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 
@@ -86,17 +81,14 @@ class GgufSlice:
             yield path
 
 
-def slice_of(folder: Path, layers: LayerRange, *, dequantize: Dequantize | None = None) -> GgufSlice:
-    """The slice for ``layers``. ``dequantize`` makes all its matrices float32, up to eight times the size."""
+def slice_of(folder: Path, layers: LayerRange) -> GgufSlice:
+    """The slice for ``layers``."""
     with disk_errors(folder):
         facts = read_facts(folder)
         held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
         records = read_manifest(folder).tensors
     holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
-    piece = cut_slice(folder, facts, holes, held, layers)
-    return (
-        piece if dequantize is None else replace(piece, parts=[_dequantized(part, dequantize) for part in piece.parts])
-    )
+    return cut_slice(folder, facts, holes, held, layers)
 
 
 def cut_slice(
@@ -203,11 +195,3 @@ def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
                 raise ModelRefused(f"{path} ends within {tensor.name}")
             yield data
             left -= len(data)
-
-
-def _dequantized(part: Part, dequantize: Dequantize) -> Part:
-    f32, pieces = TYPES["F32"], part.pieces
-    if pieces is None or part.kind == f32 or part.kind.name not in GGUF:
-        return part
-
-    return replace(part, kind=f32, place=None, pieces=lambda: (dequantize(data, part.kind) for data in pieces()))

@@ -194,7 +194,7 @@ class LlamaState:
 
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
-    ``precise`` computes in float32 from dequantized weights, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
+    ``precise`` computes in float32, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
     With ``draft_head`` it is a `worker.stage.DraftingStage`. Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
@@ -237,7 +237,7 @@ class LlamaStage:
         self._front_parts, self._lent_cells = weakref.WeakSet[LlamaState](), 0
         self.before_growth: Callable[[], None] = lambda: None
         always = not exact or platform.machine().lower() in ("aarch64", "arm64")
-        repacked = always or not _REPACKED.isdisjoint(facts.types.values())
+        repacked = not precise and (always or not _REPACKED.isdisjoint(facts.types.values()))
         # An arithmetic that released nodes have too keeps its name.
         self._kernels = ("repacked",) if repacked and not always and facts.dtype not in _RELEASED_REPACKED else ()
         start()

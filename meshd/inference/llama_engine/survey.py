@@ -24,7 +24,6 @@ from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.slices import GgufSlice, cut_slice, without_tokenizer
 from meshd.inference.llama_engine.trace import traced
-from meshd.inference.llama_engine.weights import can_fill
 from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
@@ -61,7 +60,7 @@ class _Surveyor:
             if stored.fingerprint_of_all() != logits:
                 raise ModelRefused("llama.cpp computes it otherwise from the parts of the file that meshd stores")
         yield uncut
-        if embedding and output and can_fill():
+        if embedding and output:
             # Llama 4 ends the process at a smaller stride.
             strides = (4,) if self._config["model_type"] == "llama4" else _STRIDES
             cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in strides if n < self._count)

@@ -5,66 +5,40 @@ be. With ``no_alloc`` it builds the model from that and chooses each tensor's ki
 then fills the tensors in. Those that the processor uses as they are point into the mapped files of the store, which all processes
 share. Those that are repacked or go to a GPU are copied a few at a time, and their pages of the file are let go.
 
-This relies on two things that ``llama.h`` does not promise, and checks both: the model's list of tensors can be reached by its
-C++ name (`can_fill`; not on Windows), and the model keeps a copy of its parameters, in which ``no_alloc`` must be cleared before
-a context is made. Errors: EngineFailed, MemoryError, StoreFull.
+This relies on two things that ``llama.h`` does not promise, and checks both: the model keeps a copy of its parameters, in which
+``no_alloc`` must be cleared before a context is made, and shortly before that copy it has its list of tensors. No C++ name is
+used, as Windows builds export none. Errors: EngineFailed, MemoryError.
 """
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
-import functools
 import mmap
 import sys
-import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import groupby
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
-from meshd import device
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.devices import shared_library
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.models.gguf.writer import Part
-from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _WORD: Final = ctypes.sizeof(_ADDRESS)
-_LISTS: Final = (
-    "_Z29llama_internal_get_tensor_mapB5cxx11PK11llama_model",
-    "_Z29llama_internal_get_tensor_mapPK11llama_model",
-)
-_BY_NAME: Final = "_ZNK11llama_model10get_tensorEPKc"
+_LIST_WITHIN_BYTES: Final = 512  # before the parameters; only containers and clocks lie between
+_PAIR_WORDS: Final = range(2, 11)  # a string and an address; the size of a string depends on the C++ library
 _MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
 _WEIGHTS: Final = 1  # ggml_backend_buffer_usage
 _VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
 _PIECE_BYTES: Final = 16 * MB
-
-
-@functools.cache
-def _symbols() -> tuple[Any, ...]:
-    llama = shared_library("llama")
-    listing = next((llama[name] for name in _LISTS if hasattr(llama, name)), None)
-    if listing is None or not hasattr(llama, _BY_NAME):
-        return ()
-    by_name = llama[_BY_NAME]
-    listing.restype, listing.argtypes = ctypes.POINTER(_SIZE), [_ADDRESS]
-    by_name.restype, by_name.argtypes = _ADDRESS, [_ADDRESS, ctypes.c_char_p]
-    return listing, by_name
-
-
-def can_fill() -> bool:
-    """Whether this build lets `ModelWeights` reach a model's tensors. If not, a slice must be written out in full."""
-    return bool(_symbols()) and tensors_are_known()
 
 
 def loading_warnings() -> list[str]:
@@ -72,26 +46,25 @@ def loading_warnings() -> list[str]:
     cost = (
         "this build of llama.cpp cannot map the stored weights: each load writes its layers to the disk a second time"
     )
-    return [] if can_fill() else [cost]
+    return [] if tensors_are_known() else [cost]
 
 
 class ModelWeights:
     """The memory behind a model's tensors. Close it after the model."""
 
     def __init__(self, piece: GgufSlice) -> None:
-        self._slice = piece
         self._parts = {part.name: part for part in piece.parts}
         self._files: dict[Path, mmap.mmap] = {}
         self._memory: list[Array] = []  # that tensors point into
         self._buffers: list[int] = []
-        made = sum(part.size_bytes for part in piece.parts if part.pieces is not None and part.place is None)
-        self._spills = made > _PIECE_BYTES and made > device.memory().free // 2
-        if self._spills:
-            ModelStore(piece.folder.parent).require_room(made)
+        holes = (part.size_bytes for part in piece.parts if part.pieces is None)
+        self._zeros = _blank(max(holes, default=1))  # for all holes: Windows counts even untouched memory
 
     def fill(self, model: int, options: Any, threads: int, progress: Callable[[float], None]) -> None:
         """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
-        tensors = sorted(self._tensors(model), key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
+        parameters = _parameters_in(model, options)
+        tensors = self._tensors(ctypes.addressof(parameters))
+        tensors.sort(key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
         total, done, counting = sum(self._part(tensor).size_bytes for tensor in tensors), 0, threading.Lock()
 
         def advance(size: int) -> None:
@@ -113,7 +86,7 @@ class ModelWeights:
                 else:
                     self._allocate(kind, same)
                     list(pool.map(partial(self._copy, advance=advance), same))
-        _parameters_in(model, options).no_alloc = False
+        parameters.no_alloc = False
 
     def close(self) -> None:
         """Free the memory, and unmap the files."""
@@ -125,18 +98,13 @@ class ModelWeights:
     def _part(self, tensor: GgmlTensor) -> Part:
         return self._parts[tensor.name.decode()]
 
-    def _tensors(self, model: int) -> list[GgmlTensor]:
-        """All of them: a tied head is there twice if its two uses want different memory. The list is a vector of pairs of a
-        string and an address, and the size of a string depends on the C++ library."""
-        listing, by_name = _symbols()
-        named = {by_name(model, name.encode()) for name in self._parts} - {None}
-        begin, end = listing(model)[:2]
-        words = list((_SIZE * ((end - begin) // _WORD)).from_address(begin))
-        pair = next((index for index, word in enumerate(words, 1) if word in named), 1)
-        addresses = words[pair - 1 :: pair]
-        if len(words) % pair or not named <= set(addresses) or len(addresses) > 2 * len(named):
-            raise EngineFailed("this llama.cpp keeps a model's tensors in an unknown way")
-        return [GgmlTensor.from_address(address) for address in addresses]
+    def _tensors(self, parameters: int) -> list[GgmlTensor]:
+        """All of them: a tied head is there twice if its two uses want different memory."""
+        for vector in range(parameters - 3 * _WORD, parameters - _LIST_WITHIN_BYTES, -_WORD):
+            tensors = [GgmlTensor.from_address(address) for address in _listed(vector, 2 * len(self._parts))]
+            if tensors and all(tensor.name.decode(errors="replace") in self._parts for tensor in tensors):
+                return tensors
+        raise EngineFailed("this llama.cpp keeps a model's tensors in an unknown way")
 
     # --- tensors that are used as they are ----------------------------------------------------------------------------
 
@@ -151,34 +119,20 @@ class ModelWeights:
         size = part.size_bytes
         if part.pieces is None:
             advance(size)
-            return np.frombuffer(
-                mmap.mmap(-1, size, access=mmap.ACCESS_COPY), np.uint8
-            )  # takes no memory while only read
+            return self._zeros[:size]
         if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
             data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
             for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
                 advance(len(piece := data[at : at + _PIECE_BYTES]))
                 piece[:: mmap.PAGESIZE].max()
             return data
-        data, at = np.frombuffer(self._scratch(size), np.uint8), 0
+        data, at = _blank(size), 0
         for piece in part.pieces():
             made = np.frombuffer(piece, np.uint8)
             data[at : at + len(made)] = made
             at += len(made)
             advance(len(made))
         return data
-
-    def _scratch(self, size: int) -> mmap.mmap:
-        """Memory for a part that is made, such as a dequantized one. If the device has too little, a nameless file backs it."""
-        if self._spills:
-            with tempfile.TemporaryFile(dir=self._slice.folder) as file:
-                file.truncate(size)
-                return mmap.mmap(file.fileno(), size)
-        memory = mmap.mmap(-1, size, access=mmap.ACCESS_COPY)
-        if sys.platform == "linux":
-            with contextlib.suppress(OSError):
-                memory.madvise(mmap.MADV_HUGEPAGE)  # else page faults take longer than dequantizing
-        return memory
 
     # --- tensors that are copied --------------------------------------------------------------------------------------
 
@@ -217,6 +171,32 @@ class ModelWeights:
         function("backend_buffer_set_usage", None, _ADDRESS, ctypes.c_int)(buffer, _WEIGHTS)
         self._buffers.append(buffer)
         return buffer
+
+
+def _blank(size: int) -> Array:
+    """Zeros that take no memory while they are only read."""
+    return np.frombuffer(mmap.mmap(-1, size, access=mmap.ACCESS_COPY), np.uint8)
+
+
+def _listed(vector: int, most: int) -> list[int]:
+    """The tensors' addresses, if ``vector`` is a C++ vector of at most ``most`` pairs of a name and a tensor. Else nothing.
+
+    A vector is three addresses: its begin, its end, and the end of its memory, which grows by at most doubling. Tensors are
+    known by their distance, as the library makes most of them one behind the other.
+    """
+    begin, end, limit = (_SIZE * 3).from_address(vector)
+    size = end - begin
+    fits = mmap.PAGESIZE <= begin < end <= limit <= end + size and size <= most * max(_PAIR_WORDS) * _WORD
+    if not fits or begin % _WORD or size % _WORD:
+        return []
+    words = list((_SIZE * (size // _WORD)).from_address(begin))
+    distance = function("tensor_overhead", _SIZE)()
+    for pair in _PAIR_WORDS:
+        addresses = words[pair - 1 :: pair]
+        neighbours = sum(later - earlier == distance for earlier, later in pairwise(addresses))
+        if len(words) % pair == 0 and neighbours > len(addresses) // 3:
+            return addresses
+    return []
 
 
 def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:

@@ -11,14 +11,14 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd import device  # after the check for the extra
-from meshd.errors import StoreFull
-from meshd.inference.llama_engine import library, weights
+import gguf  # after the check for the extra
+
+from meshd.inference.llama_engine import float32, library, weights
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.passed_checks import PassedChecks
-from meshd.inference.worker.record_qspec import record
-from meshd.models.store import ModelStore
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.writer import Part, write_gguf
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.test_stage import REPACKS
 from tests.models.tiny_gguf import HIDDEN, stored, tiny_gguf
@@ -49,8 +49,8 @@ def layer_bytes(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("layer-*"))
 
 
-def computed(folder: Path, layers: LayerRange = WHOLE):
-    stage = LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB)
+def computed(folder: Path, layers: LayerRange = WHOLE, **how):
+    stage = LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, **how)
     try:
         return stage.forward(layers, ROWS)
     finally:
@@ -73,9 +73,10 @@ def test_a_load_writes_no_weights_and_keeps_only_the_pages_that_it_uses(folder, 
     assert resident_bytes(folder) == 0
 
 
-def test_a_build_that_hides_its_tensors_gets_a_copy_and_says_so(folder, monkeypatch):
+def test_a_build_with_other_tensors_gets_a_copy_and_says_so(folder, monkeypatch):
     wanted = computed(folder)
-    monkeypatch.setattr(weights, "_symbols", tuple)
+    for module in (library, weights):
+        monkeypatch.setattr(module, "tensors_are_known", bool)
     np.testing.assert_array_equal(computed(folder), wanted)
     assert "a second time" in weights.loading_warnings()[0]
     assert not list(folder.glob("slice-*"))
@@ -91,18 +92,32 @@ def test_recurrent_layers_are_cut_where_a_session_has_entered(tmp_path):
     stage.close()
 
 
-def test_a_qspec_is_recorded_in_memory_or_else_on_a_disk_that_has_the_room(folder, tmp_path, monkeypatch):
-    def refuse(_store, _needed):
-        raise StoreFull("the disk is full")
+def test_only_the_c_interface_of_the_library_is_called():
+    """Its builds for Windows export no C++ names."""
+    sources = Path(weights.__file__).parent.rglob("*.py")
+    assert [path.name for path in sources if re.search(r"\b_ZN?K?\d", path.read_text())] == []
 
-    with monkeypatch.context() as full:
-        full.setattr(ModelStore, "require_room", refuse)
-        wanted = record(folder, tmp_path / "in-memory").read_bytes()
-        monkeypatch.setattr(weights, "_PIECE_BYTES", 1024)
-        monkeypatch.setattr(device, "memory", lambda: device.Memory(0, 0))
-        with pytest.raises(StoreFull):
-            record(folder, tmp_path / "refused")
-    assert record(folder, tmp_path / "spilled").read_bytes() == wanted
+
+@pytest.mark.parametrize(
+    ("architecture", "kind"), [("llama", "F16"), ("gemma3", "Q5_0"), ("gpt-oss", "MXFP4"), ("qwen35moe", "Q4_0")]
+)
+def test_a_precise_stage_computes_as_from_a_file_in_float32(tmp_path, monkeypatch, architecture, kind):
+    monkeypatch.setattr(float32, "_STRIPE_VALUES", 24 * HIDDEN)  # several stripes, and a short last one
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, kind=kind, layers=4, tied=False)
+    model = open_gguf(source)
+    parts = []
+    for tensor in gguf.GGUFReader(source).tensors:
+        values = gguf.quants.dequantize(tensor.data, tensor.tensor_type)
+        parts.append(Part(tensor.name, gguf.GGMLQuantizationType.F32, values.shape, lambda values=values: [values]))
+    metadata = {key: (model.types[key], value) for key, value in model.metadata.items()}
+    write_gguf(tmp_path / "wide.gguf", metadata, parts, lambda _part: None)
+    layers = LayerRange(0, 4)
+    wanted = computed(stored(tmp_path / "wide.gguf", tmp_path / "wide"), layers, precise=True)
+    narrow = stored(source, tmp_path / "narrow")
+    before = written_bytes()
+    found = computed(narrow, layers, precise=True)
+    assert written_bytes() - before < layer_bytes(narrow) / 10
+    assert np.linalg.norm(found - wanted) < 1e-5 * np.linalg.norm(wanted)
 
 
 def test_the_batch_size_of_a_known_model_is_not_tried_again(folder, tmp_path, monkeypatch):
