@@ -1,4 +1,4 @@
-"""A mock of logind's manager: it hands out inhibitors, and announces sleep."""
+"""A mock of logind's manager: it hands out inhibitors, and announces sleep. And one of GNOME's session manager."""
 
 import os
 import select
@@ -37,15 +37,39 @@ class Logind:
             os.close(end)
 
 
+class Gnome:
+    def __init__(self, bus):
+        self._bus = bus
+        self._inhibitors = {}
+        self.over = threading.Event()
+
+    def held(self):
+        """The flags of the inhibitors whose owners are still connected."""
+        return list(self._inhibitors.values())
+
+    def serve(self):
+        while not self.over.is_set():
+            with suppress(TimeoutError):
+                message = self._bus.receive(timeout=0.05)
+                fields = message.header.fields
+                if fields.get(HeaderFields.member) == "NameOwnerChanged":
+                    self._inhibitors.pop(message.body[1], None)
+                elif message.header.message_type is MessageType.method_call:
+                    assert (fields[HeaderFields.member], fields[HeaderFields.signature]) == ("Inhibit", "susu")
+                    self._inhibitors[fields[HeaderFields.sender]] = message.body[3]
+                    self._bus.send(new_method_return(message, "u", (1,)))
+
+
 @contextmanager
-def running(address):
+def running(address, mock=Logind, name="org.freedesktop.login1"):
     with open_dbus_connection(address, enable_fds=True) as bus:
-        bus.send_and_get_reply(message_bus.RequestName("org.freedesktop.login1"))
-        logind = Logind(bus)
-        thread = threading.Thread(target=logind.serve)
+        bus.send_and_get_reply(message_bus.AddMatch("member=NameOwnerChanged"))
+        bus.send_and_get_reply(message_bus.RequestName(name))
+        manager = mock(bus)
+        thread = threading.Thread(target=manager.serve)
         thread.start()
         try:
-            yield logind
+            yield manager
         finally:
-            logind.over.set()
+            manager.over.set()
             thread.join()

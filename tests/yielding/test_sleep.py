@@ -21,8 +21,11 @@ DELAY, AWAKE = ("sleep", "delay"), ("idle", "block")
 
 
 @pytest.fixture
-def address(request):
-    return request.getfixturevalue("bus")
+def address(request, monkeypatch):
+    """The private bus is the session's too."""
+    found = request.getfixturevalue("bus")
+    monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", found)
+    return found
 
 
 async def until(condition):
@@ -55,6 +58,31 @@ async def test_the_device_stays_awake_for_an_answer_and_sleeps_once_it_is_handed
             await until(lambda: mock.held() == [])
             mock.prepare_for_sleep(False)
         await until(lambda: mock.held() == [DELAY] and not node.sleeping)
+        assert node.warnings == []
+
+
+@pytest.mark.parametrize("started_by", ["the desktop", "ssh"])
+@quickly
+async def test_gnome_is_kept_from_suspending_but_not_from_locking(nursery, address, monkeypatch, tmp_path, started_by):
+    if started_by == "ssh":
+        (folder := tmp_path / "run").mkdir()
+        (folder / "bus").symlink_to(address.removeprefix("unix:path=").partition(",")[0])
+        monkeypatch.delenv("DBUS_SESSION_BUS_ADDRESS")
+        monkeypatch.setenv("XDG_RUNTIME_DIR", str(folder))
+    with logind.running(address), logind.running(address, logind.Gnome, "org.gnome.SessionManager") as gnome:
+        node = started(nursery, monkeypatch, answers := [1])
+        await until(lambda: gnome.held() == [4])
+        answers.clear()
+        await until(lambda: gnome.held() == [])
+        assert node.warnings == []
+
+
+@quickly
+async def test_a_device_without_a_session_stays_awake_without_a_warning(nursery, address, monkeypatch, tmp_path):
+    monkeypatch.setenv("DBUS_SESSION_BUS_ADDRESS", f"unix:path={tmp_path}/none")
+    with logind.running(address) as mock:
+        node = started(nursery, monkeypatch, [1])
+        await until(lambda: AWAKE in mock.held() and "keep the device awake" in node._troubles)
         assert node.warnings == []
 
 
