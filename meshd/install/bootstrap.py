@@ -16,6 +16,7 @@ import io
 import os
 import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -566,8 +567,7 @@ def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) ->
     elif output_of(*(() if os.access(command.parent, os.W_OK) else sudo), _LN, "-sf", program, command) is None:
         return f"{command} cannot be written; this installation is {program}"
     if command.parent not in map(Path, os.get_exec_path()):
-        add = f'$env:Path = "{command.parent};$env:Path"' if _WINDOWS else f'export PATH="{command.parent}:$PATH"'
-        return f"{command.parent} is not on your PATH yet; run: {add}"
+        return f"{command.parent} is not on your PATH yet; run this once: {_path_command(command.parent)}"
     first = Path(shutil.which(program.name) or command)
     return "" if first.samefile(command) else f"{first} comes first on your PATH; this installation is {command}"
 
@@ -577,6 +577,34 @@ def _leads_to(command: Path, program: Path) -> bool:
     if _WINDOWS:
         return f"\\{_INSTALLATION}".encode() in command.read_bytes()
     return command.resolve() == program.resolve()
+
+
+def _path_command(folder: Path) -> str:
+    """Return a line for the user's shell that puts a folder on the PATH, in this terminal and in all later ones."""
+    if _WINDOWS:
+        first = "'" + str(folder).replace("'", "''") + ";'"
+        kept = f"{first} + [Environment]::GetEnvironmentVariable('Path', 'User')"
+        return f"$env:Path = {first} + $env:Path; [Environment]::SetEnvironmentVariable('Path', {kept}, 'User')"
+    shell = Path(os.environ.get("SHELL", "")).name
+    if shell == "fish":
+        return f"fish_add_path {shlex.quote(str(folder))}"
+    escaped = re.sub(r'([$`"\\])', r"\\\1", str(folder))
+    export = f'export PATH="{escaped}:$PATH"'
+    # The file may lack its last line break.
+    return f"{export}; printf '\\n%s\\n' {shlex.quote(export)} >> {shlex.quote(str(_startup_file(shell)))}"
+
+
+def _startup_file(shell: str) -> Path:
+    """Return the file that a shell reads in a new terminal."""
+    if shell == "zsh":
+        return Path(os.environ.get("ZDOTDIR") or Path.home(), ".zshrc")
+    if shell != "bash":
+        return Path.home() / ".profile"
+    if platform.system() != "Darwin":
+        return Path.home() / ".bashrc"
+    # macOS starts login shells, which read only the first of these that exists.
+    files = [Path.home() / name for name in (".bash_profile", ".bash_login", ".profile")]
+    return next(filter(os.path.exists, files), files[0])
 
 
 # --- the installer ----------------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """The installer's decisions. `.ci/install` runs it whole."""
 
 import hashlib
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -52,6 +53,30 @@ def test_the_command_lands_on_the_path_and_overwrites_no_program(tmp_path, monke
     (system / "meshd").write_text("another")
     assert "stays" in bootstrap.expose(program)
     assert (system / "meshd").read_text() == "another"
+
+
+@pytest.mark.skipif(sys.platform == "win32" or not shutil.which("bash"), reason="needs bash")
+@pytest.mark.parametrize(
+    ("system", "shell", "file"),
+    [
+        ("Darwin", "zsh", ".zshrc"),
+        ("Darwin", "bash", ".profile"),
+        ("Linux", "bash", ".bashrc"),
+        ("Linux", "dash", ".profile"),
+    ],
+)
+def test_the_advice_on_the_path_also_holds_in_later_terminals(tmp_path, monkeypatch, system, shell, file):
+    home = tmp_path / "O'Neil $x"
+    home.mkdir()
+    (home / file).write_text("export KEPT=1")
+    (program := tmp_path / "meshd").touch(0o755)
+    monkeypatch.setattr("platform.system", lambda: system)
+    monkeypatch.delenv("ZDOTDIR", raising=False)
+    for name, value in {"HOME": home, "XDG_BIN_HOME": home / "bin", "SHELL": f"/bin/{shell}"}.items():
+        monkeypatch.setenv(name, str(value))
+    pasted = bootstrap.expose(program).partition("run this once: ")[2]
+    assert bootstrap.output_of("bash", "-c", f"{pasted}; command -v meshd") == str(home / "bin/meshd")
+    assert bootstrap.output_of("bash", "-c", f'. ~/{file}; echo $KEPT "$(command -v meshd)"') == f"1 {home}/bin/meshd"
 
 
 def test_modules_are_compiled_once_whatever_the_variables_say(tmp_path, monkeypatch):
