@@ -46,6 +46,9 @@ class Gpu:
     free_bytes: int
     integrated: bool
 
+    def __str__(self) -> str:
+        return f"{self.name} ({self.model})" if self.model else self.name
+
 
 def processor_features(root: Path = _ROOT) -> frozenset[str]:
     """The processor's extensions as Linux names them (``avx2``, ``asimddp``); none on other systems."""

@@ -18,8 +18,8 @@ MAX_LINE: Final = 32 << 20  # of a response
 
 # In dependency order.
 _SHARED: Final = (
-    "user_text errors identity.state_folder inference.llama_engine.location install.bootstrap install.shell install.archives"
-    " install.source_build install.removal install.bundle"
+    "user_text errors identity.state_folder inference.llama_engine.location install.bootstrap install.shell"
+    " install.prerequisites install.archives install.source_build install.removal install.bundle"
 )
 _SERVICES: Final = "watchdog keepalive boot_files service script systemd"
 _DEVICE: Final = "places service logs pip unpack outbox library environments facts preparing room main"

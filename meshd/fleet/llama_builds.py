@@ -43,6 +43,9 @@ class LlamaBuilds:
         reasons = []
         machine = Platform(**worker.facts.get("platform", {"system": "", "arch": ""}))
         for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")):
+            if obstacle := archive.obstacle(machine):
+                reasons.append(f"{archive.name}: {obstacle}")
+                continue
             try:
                 self._send(worker, archive)
             except (InstallFailed, DeviceFailed) as failed:

@@ -19,7 +19,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
-from meshd.errors import LocalError, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.errors import DoesNotFit, EngineFailed, LocalError, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.placement import Placement
@@ -207,7 +207,7 @@ class StageLoader:
         await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
         await self._integrity.check_layers(layers, lambda share: progress("checking", share))
         draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
-        return await WorkerEngine.spawn(
+        spawning = WorkerEngine.spawn(
             self._nursery,
             served.folder,
             served.spec,
@@ -227,11 +227,17 @@ class StageLoader:
                 yields=bool(self._config.yield_),
                 cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
                 draft_head_leaves=draft_head_leaves,
-                warnings=warnings,
+                warnings=(placement.warning, *warnings) if placement.warning else warnings,
                 embeds=served.embedder is not None,
             ),
             progress=lambda share: progress("loading", share),
         )
+        try:
+            return await spawning
+        except (ModelRefused, DoesNotFit) as error:
+            if placement.gpu:  # another device may take the layers (`gpu_fallback`)
+                raise EngineFailed(error.message) from None
+            raise
 
     async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
         """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""

@@ -1,16 +1,15 @@
 """Device placement: whether this node's layers run on its processor or on a GPU, and how much memory they may take there.
 
-That depends on the engine, so it is final only once the model is known. Errors: UsageError for a ``--device`` that is not there.
+That depends on the engine, so it is final only once the model is known. A GPU is taken only after it has computed in a trial.
+Errors: UsageError for a ``--device`` that is not there or does not work.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import platform
-import subprocess
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Final
 
 import trio
@@ -19,24 +18,31 @@ from meshd import device
 from meshd.config import Config
 from meshd.election.capacity import RUNTIME_MB, capacity_for, measured_capacity_mb
 from meshd.election.settings import ElectionSettings
-from meshd.errors import UsageError
-from meshd.inference.engines import ENGINES, engine_of
+from meshd.errors import EngineFailed, UsageError
+from meshd.inference.engines import ENGINES, EngineKind, engine_of
+from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.store import LocalModel
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, ModelSpec
 
+CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
 _DRIVER_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
+_passed: Final[dict[tuple[str, str, int], float]] = {}  # the results of `tried`, by its arguments
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """``capacity_mb`` is for weights and KV. ``device`` is what peers see, ``gpu`` the name in the engine's library."""
+    """``capacity_mb`` is for weights and KV. ``device`` is what peers see, ``gpu`` the name in the engine's library.
+
+    ``warning`` says why a GPU was passed over, if one was.
+    """
 
     capacity_mb: int
     device: str = "cpu"
     gpu: str = ""
+    warning: str = ""
 
 
 def on_processor(config: Config) -> Placement:
@@ -52,30 +58,31 @@ def choose(config: Config, processor: Placement, gpus: Sequence[device.Gpu], nee
 
     ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
     """
-    allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
-    if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
-        allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
-    best = max(allowed, key=lambda gpu: (not gpu.integrated, gpu.free_bytes), default=None)
-    if best is None:
+    ranked = _ranked(config, gpus)
+    if not ranked:
         return None
+    best = ranked[0]
     capacity_mb = measured_capacity_mb(best.free_bytes / MB)
     if best.integrated:
         capacity_mb = min(capacity_mb, processor.capacity_mb)
     if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
-        _LOG.warning(
-            "%s has room for %d of %d MB, so the processor computes; --device gpu takes the layers that fit",
-            best.name,
-            capacity_mb,
-            needed_mb,
-        )
         return None
     if config.capacity_mb is not None:
         capacity_mb = min(capacity_mb, config.capacity_mb) if config.device == "auto" else config.capacity_mb
     return Placement(capacity_mb, best.backend, best.name) if capacity_mb or config.device != "auto" else None
 
 
-async def place(config: Config, served: LocalModel, processor: Placement) -> Placement:
-    """Where the layers of ``served`` run."""
+def _ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
+    allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
+    if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
+        allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
+    return sorted(allowed, key=lambda gpu: (gpu.integrated, -gpu.free_bytes))
+
+
+async def place(
+    config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
+) -> Placement:
+    """Where the layers of ``served`` run. ``faults`` names the GPUs that have failed with this model, and says how."""
     if config.device == "cpu":
         return processor
     kind = engine_of(served.spec.dtype) if served.folder is not None else None
@@ -85,14 +92,64 @@ async def place(config: Config, served: LocalModel, processor: Placement) -> Pla
         cause = kind.missing(served.spec.dtype)
     elif config.device == "auto" and (config.capacity_mb == 0 or not kind.may_have_gpus()):
         return processor
-    elif found := choose(config, processor, await _before_loading(kind.gpus), _needed_mb(config, served.spec)):
-        return found
     else:
+        found, objections = await _best_gpu(config, served.spec, processor, faults or {})
+        if found or config.device == "auto":
+            return _explained(found or processor, served.spec.name, objections)
         cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
-        cause = f"{kind.packages[0]} finds no such GPU: {cure}"
+        cause = "; ".join(objections) or f"{kind.packages[0]} finds no such GPU: {cure}"
+        cause += "; --device cpu or auto takes the processor"
     if config.device == "auto":
         return processor
     raise UsageError(f"--device {config.device}: {cause}")
+
+
+def _explained(placement: Placement, model: str, objections: Sequence[str]) -> Placement:
+    if not objections:
+        return placement
+    warning = f"{model} runs on {placement.gpu or 'the processor'}, because {'; '.join(objections)}"
+    _LOG.warning("%s", warning)
+    return replace(placement, warning=warning)
+
+
+async def _best_gpu(
+    config: Config, spec: ModelSpec, processor: Placement, faults: Mapping[str, str]
+) -> tuple[Placement | None, list[str]]:
+    """The best GPU that works, and what speaks against each better one."""
+    kind = engine_of(spec.dtype)
+    try:
+        gpus = await _before_loading(str(kind.gpus))
+    except EngineFailed as error:
+        return None, [error.message]
+    needed_mb = _needed_mb(config, spec)
+    objections: list[str] = []
+    for gpu in _ranked(config, gpus):
+        found = choose(config, processor, [gpu], needed_mb)
+        if found is None:
+            room_mb = measured_capacity_mb(gpu.free_bytes / MB)
+            objection = f"has room for {room_mb} of {needed_mb} MB (--device gpu takes the layers that fit)"
+        else:
+            objection = faults.get(gpu.name) or await _objection(config, kind, gpu)
+        if not objection:
+            return found, objections
+        objections.append(f"{gpu} {objection}")
+    return None, objections
+
+
+async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu) -> str:
+    """What the trial of a GPU has against it, or ""."""
+    must_be_faster = config.device == "auto" and gpu.integrated and gpu.backend != "mps"
+    override = "(--device gpu takes it anyway)"
+    if kind.gpu_trial is None:
+        return f"is built in, and not known to be faster {override}" if must_be_faster else ""
+    threads = (config.threads or device.cores()) if must_be_faster else 0
+    try:
+        speedup = await tried(kind.gpu_trial, gpu.name, threads)
+    except EngineFailed as error:
+        return f"does not compute: {error.message}"
+    if must_be_faster and speedup < CLEARLY_FASTER:
+        return f"is built in, and has only {speedup:.2g} times the processor's speed {override}"
+    return ""
 
 
 def _needed_mb(config: Config, spec: ModelSpec) -> int:
@@ -109,15 +166,39 @@ async def _before_loading(module: str) -> list[device.Gpu]:
 
 
 async def listed_by(module: str) -> list[device.Gpu]:
-    """The GPUs that ``module`` prints. A driver that fails or hangs counts as no GPU."""
+    """The GPUs that ``module`` prints. Raises EngineFailed if a driver fails or hangs, or says why there are none."""
     try:
-        with trio.fail_after(_DRIVER_S):
-            command = module_command(module)
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True)
-        gpus = [device.Gpu(**fields) for fields in json.loads(done.stdout.rpartition(b"\n")[2])]
-    except (OSError, ValueError, subprocess.CalledProcessError, trio.TooSlowError) as error:
-        _LOG.warning("GPUs cannot be listed: %s", str(error) or "the driver does not answer")
-        return []
-    if not gpus and (said := " ".join(done.stderr.decode(errors="replace").split())):
-        _LOG.warning("no GPU is usable: %.500s", said)
+        printed, said = await _run(module_command(module), _DRIVER_S)
+        gpus = gpus_in(printed)
+    except EngineFailed as error:
+        raise EngineFailed(f"GPUs cannot be listed: {error}") from None
+    if not gpus and said.strip():
+        raise EngineFailed(f"no GPU is usable: {cause_in(said, 0)}")
     return gpus
+
+
+async def tried(module: str, gpu: str, threads: int) -> float:
+    """Compute on a GPU. Return how many times as fast it is as ``threads`` of the processor; with 0, it is not timed.
+
+    Raises EngineFailed. A trial that was passed is not repeated: this node's own models would disturb it.
+    """
+    key = module, gpu, threads
+    if key not in _passed:
+        printed, _ = await _run(module_command(module, gpu, str(threads)), TRIAL_S)
+        _passed[key] = float(printed.rpartition("speedup=")[2].split()[0])
+    return _passed[key]
+
+
+async def _run(command: list[str], limit_s: float) -> tuple[str, str]:
+    """Return the stdout and stderr of a process that loads a GPU's driver. Raises EngineFailed."""
+    try:
+        with trio.fail_after(limit_s):
+            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+    except trio.TooSlowError:
+        raise EngineFailed(f"the driver does not answer within {limit_s:g} s") from None
+    except OSError as error:
+        raise EngineFailed(str(error)) from None
+    said = done.stderr.decode(errors="replace")
+    if done.returncode:
+        raise EngineFailed(cause_in(said, done.returncode))
+    return done.stdout.decode(errors="replace"), said

@@ -62,7 +62,8 @@ class EngineKind:
     ``worker`` is the module of its process. ``stages`` is the module whose `float32_stages` computes a model for its qspec.
     ``runtime_mb`` is what the process takes before any weight (measured). ``packages`` must be importable; pip's extra ``extra``
     brings them. ``gpus`` is the module that prints the GPUs that it can use; None for an engine that uses none.
-    ``may_have_gpus`` is a quick test whether ``--device auto`` needs to run it.
+    ``may_have_gpus`` is a quick test whether ``--device auto`` needs to run it. ``gpu_trial`` is the module that computes on
+    one GPU and times it; None where ``gpus`` has computed on each already.
     """
 
     worker: str
@@ -72,6 +73,7 @@ class EngineKind:
     extra: str
     gpus: str | None = None
     may_have_gpus: Callable[[], bool] = lambda: True
+    gpu_trial: str | None = None
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
 
     @property
@@ -112,6 +114,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         spins=1000,
         gpus="meshd.inference.llama_engine.devices",
         may_have_gpus=llama_may_have_gpus,
+        gpu_trial="meshd.inference.llama_engine.device_trial",
     ),
 }
 

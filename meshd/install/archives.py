@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from meshd.inference.llama_engine.location import RELEASE
+from meshd.install import prerequisites
 from meshd.install.bootstrap import InstallFailed, architecture, output_of
 from meshd.install.shell import Done
 
@@ -26,6 +27,7 @@ OFFICIAL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{REL
 OPENMP: Final = "libgomp.so.1"
 ORIGIN: Final = "origin.json"  # in an unpacked folder: its `Archive`
 TRIAL: Final = ("-P", "-m", "meshd.install.trial")  # Python's arguments for the trial load of a folder
+TRIAL_LOAD_S: Final = 900.0  # each GPU has a shorter deadline of its own
 
 # The libraries and their licences, without the tools and what only they need.
 _WANTED: Final = re.compile(r"(?!.*(-impl|-common))(\w[\w.+-]*\.(so(\.\d+)*|dylib|dll|metal|metallib)|LICENSE[\w.-]*)")
@@ -46,10 +48,14 @@ class Download:
 
 @dataclass(frozen=True, slots=True)
 class Archive:
-    """A build of llama.cpp. Its ``files`` are unpacked into one folder. ``gpu`` is the driver that it needs, if any."""
+    """A build of llama.cpp. Its ``files`` are unpacked into one folder. ``gpu`` is the driver that it needs, if any.
+
+    ``glibc`` is the oldest C library that it runs with, where that is newer than on some systems in use.
+    """
 
     files: tuple[Download, ...]
     gpu: str = ""
+    glibc: str = ""
 
     @property
     def name(self) -> str:
@@ -59,14 +65,46 @@ class Archive:
         """Return it as plain data, without an address that may hold a password."""
         return {"files": [{"name": file.name, "sha256": file.sha256} for file in self.files], "gpu": self.gpu}
 
+    def obstacle(self, machine: Platform) -> str:
+        """Return why it would not run on a machine that it is made for, or "". That is known without a download."""
+        if machine.glibc and _numbers(machine.glibc) < _numbers(self.glibc):
+            return f"it needs glibc {self.glibc}, and this system has {machine.glibc}"
+        return machine.cuda_obstacle if self.gpu == "cuda" else ""
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
 
 @dataclass(frozen=True, slots=True)
 class Platform:
-    """What decides which builds run on a machine. ``system`` is "Linux" only with glibc."""
+    """What decides which builds run on a machine. ``system`` is "Linux" only with glibc, whose version is ``glibc``.
+
+    ``cuda_obstacle`` says why NVIDIA's driver cannot run the archive for it.
+    """
 
     system: str
     arch: str
     drivers: tuple[str, ...] = ()
+    glibc: str = ""
+    cuda_obstacle: str = ""
+
+
+class TrialFailed(InstallFailed):
+    """A library does not work on this machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """A trial load that was passed: the number of GPUs that compute, and why the others do not."""
+
+    gpus: int
+    faults: tuple[str, ...] = ()
+
+    def require_gpu(self) -> None:
+        """Raises TrialFailed if no GPU computes."""
+        if not self.gpus:
+            raise TrialFailed("; ".join(self.faults) or "it finds no GPU")
 
 
 def _file(kind: str, sha256: str, prefix: str = "") -> Download:
@@ -89,18 +127,24 @@ _CUDA_RUNTIME: Final = _file(
 )
 
 
-def _archive(kind: str, gpu: str = "", *more: Download) -> Archive:
-    return Archive((_file(kind, _SHA256[kind]), *more), gpu)
+def _archive(kind: str, gpu: str = "", *more: Download, glibc: str = "") -> Archive:
+    return Archive((_file(kind, _SHA256[kind]), *more), gpu, glibc)
+
+
+_UBUNTU_24: Final = "2.38"  # what a build on Ubuntu 24.04 needs of glibc
 
 
 # The best first. Every one also has the processor's kernels, and the one for Apple silicon has Metal.
 ARCHIVES: Final = {
     ("Linux", "x86_64"): (
-        _archive("ubuntu-cuda-12.8-x64", "cuda", _CUDA_RUNTIME),
+        _archive("ubuntu-cuda-12.8-x64", "cuda", _CUDA_RUNTIME, glibc=_UBUNTU_24),
         _archive("ubuntu-vulkan-x64", "vulkan"),
         _archive("ubuntu-x64"),
     ),
-    ("Linux", "aarch64"): (_archive("ubuntu-vulkan-arm64", "vulkan"), _archive("ubuntu-arm64")),
+    ("Linux", "aarch64"): (
+        _archive("ubuntu-vulkan-arm64", "vulkan", glibc=_UBUNTU_24),
+        _archive("ubuntu-arm64", glibc=_UBUNTU_24),
+    ),
     ("Darwin", "aarch64"): (_archive("macos-arm64"),),
     ("Darwin", "x86_64"): (_archive("macos-x64"),),
     ("Windows", "x86_64"): (_archive("win-vulkan-x64", "vulkan"), _archive("win-cpu-x64")),
@@ -118,16 +162,18 @@ def suitable(machine: Platform, own: str | None = None) -> list[Archive]:
 def this_platform(dev: Path = Path("/dev")) -> Platform:
     """Return the platform of this machine."""
     system = platform.system()
-    if system == "Linux" and (libc := platform.libc_ver()[0]) != "glibc":
+    libc, glibc = platform.libc_ver() if system == "Linux" else ("", "")
+    if system == "Linux" and libc != "glibc":
         return Platform(f"Linux with {libc or 'another C library than glibc'}", architecture())
     drivers = []
     if system == "Linux" and any(dev.glob("nvidia[0-9]*")):
         drivers.append("cuda")
     if system == "Linux" and (drivers or any(dev.glob("dri/renderD*"))) and loads("libvulkan.so.1"):
         drivers.append("vulkan")
-    if system == "Windows" and Path(os.environ.get("SYSTEMROOT", ""), "System32/vulkan-1.dll").exists():
+    if system == "Windows" and (prerequisites.system_folder() / "vulkan-1.dll").exists():
         drivers.append("vulkan")
-    return Platform(system, architecture(), tuple(drivers))
+    cuda_obstacle = prerequisites.cuda_obstacle() if "cuda" in drivers else ""
+    return Platform(system, architecture(), tuple(drivers), glibc, cuda_obstacle)
 
 
 def loads(library: str) -> bool:
@@ -135,12 +181,15 @@ def loads(library: str) -> bool:
     return output_of(sys.executable, "-ISc", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", library) is not None
 
 
-def gpus_found(trial: Done, folder: Path) -> int:
-    """Return the number of GPUs that the trial load of ``folder`` found. Raises InstallFailed if it failed."""
-    if trial.code == 0 and (found := re.search(r"^gpus=(\d+)", trial.text, re.MULTILINE)):
-        return int(found[1])
-    cause = f"it crashes with signal {-trial.code}" if trial.code < 0 else trial.last_line
-    raise InstallFailed(f"its trial load fails: {cause.replace(f'{folder}{os.sep}', '').removeprefix('OSError: ')}")
+def read_trial(done: Done, folder: Path) -> Trial:
+    """Return the result of the trial load of ``folder``. Raises TrialFailed."""
+    if done.code == 0 and (found := re.search(r"^gpus=(\d+)", done.text, re.MULTILINE)):
+        return Trial(int(found[1]), tuple(re.findall(r"^fault=(.*)", done.text, re.MULTILINE)))
+    cause = f"it crashes with signal {-done.code}" if done.code < 0 else done.last_line
+    cause = cause.replace(f"{folder}{os.sep}", "").removeprefix("OSError: ")
+    if lack := prerequisites.lacking_visual_cpp(folder):
+        cause = f"{lack} ({cause})"
+    raise TrialFailed(f"its trial load fails: {cause}")
 
 
 def unpack(archive: Path, folder: Path) -> None:

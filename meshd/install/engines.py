@@ -24,8 +24,8 @@ from meshd.config import Config
 from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
-from meshd.install import archives, llama, offer, wheel
-from meshd.install.archives import Archive, Download
+from meshd.install import archives, failed_trials, llama, offer, wheel
+from meshd.install.archives import Archive, Download, TrialFailed
 from meshd.install.bootstrap import (
     HELD,
     TORCH_INDEX,
@@ -60,6 +60,11 @@ class LlamaSources:
     def candidates(self) -> list[Archive]:
         """Return the archives for this device, the best first. Blocks."""
         return [each for each in archives.suitable(archives.this_platform(), self.archive) if self.gpu or not each.gpu]
+
+
+def known_obstacle(archive: Archive) -> str:
+    """Return why fetching an archive for this device would be in vain, or "". Blocks."""
+    return archive.obstacle(archives.this_platform()) or failed_trials.recall(archive)
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,15 +219,18 @@ def _passing_over(reasons: list[str], added: Added) -> Added:
 
 
 def _working_gpus() -> int | None:
-    """Return how many GPUs the installed llama.cpp finds; None if there is none that works."""
+    """Return on how many GPUs the installed llama.cpp computes; None if there is none that works."""
     folder = location.library_folder()
     if folder is None or not llama.has_bindings():
         return None
     try:
-        return llama.try_library(folder, bindings=True)
+        trial = llama.try_library(folder, bindings=True)
     except InstallFailed as failed:
         note(f"the llama.cpp in {folder} does not work: {failed}")
         return None
+    for fault in trial.faults:
+        note(f"with the installed llama.cpp, {fault}")
+    return trial.gpus
 
 
 class _Supply:
@@ -232,10 +240,16 @@ class _Supply:
         self._sources, self._downloads = sources, llama.downloads()
 
     def archive(self, archive: Archive) -> str:
+        if obstacle := known_obstacle(archive):
+            raise InstallFailed(obstacle)
         note(f"fetching {archive.name}")
         for file in archive.files:
             self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
-        llama.install_archive(archive)
+        try:
+            llama.install_archive(archive)
+        except TrialFailed as failed:
+            failed_trials.remember(archive, str(failed))
+            raise
         return f"from {archive.name}"
 
     def offered(self) -> str:

@@ -21,7 +21,7 @@ from typing import Final
 
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, shell, source_build, wheel
-from meshd.install.archives import OPENMP, ORIGIN, Archive, Download
+from meshd.install.archives import OPENMP, ORIGIN, Archive, Download, Trial
 from meshd.install.bootstrap import InstallFailed, note, pip_install
 from meshd.install.downloads import Downloads
 
@@ -58,10 +58,10 @@ def has_bindings() -> bool:
     return [each.version for each in metadata.distributions(name=PACKAGE)][:1] == [VERSION]
 
 
-def try_library(folder: Path, *, bindings: bool) -> int:
-    """Run the trial load, and return the number of GPUs that the library finds."""
-    done = shell.run([_PYTHON, *archives.TRIAL, folder, *(["--bindings"] if bindings else [])], timeout_s=180)
-    return archives.gpus_found(done, folder)
+def try_library(folder: Path, *, bindings: bool) -> Trial:
+    """Run the trial load. Raises TrialFailed."""
+    command = [sys.executable, *archives.TRIAL, str(folder), *(["--bindings"] if bindings else [])]
+    return archives.read_trial(shell.run(command, timeout_s=archives.TRIAL_LOAD_S), folder)
 
 
 @contextlib.contextmanager
@@ -77,8 +77,9 @@ def install_archive(archive: Archive, *, bindings: Path | None = None, openmp: P
         folder = place / "library"
         for file in archive.files:
             archives.unpack(downloads().folder / file.sha256, folder)
-        if not _try_with_openmp(folder, openmp) and archive.gpu:
-            raise InstallFailed("it finds no GPU")
+        trial = _try_with_openmp(folder, openmp)
+        if archive.gpu:
+            trial.require_gpu()
         if not has_bindings() or location.compiled_folder():
             _install_bindings(bindings)
         try_library(folder, bindings=True)
@@ -178,7 +179,7 @@ def bindings_wheel(place: Path) -> Path:
     return path
 
 
-def _try_with_openmp(folder: Path, openmp: Path | None) -> int:
+def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
     """Run the trial load. Where the system lacks the OpenMP runtime, which only root could add, put one beside the library."""
     try:
         return try_library(folder, bindings=False)

@@ -18,7 +18,7 @@ import msgspec
 
 from meshd.inference.llama_engine import location
 from meshd.install import llama
-from meshd.install.archives import OPENMP, Platform, this_platform
+from meshd.install.archives import OPENMP, Platform, suitable, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
@@ -48,6 +48,9 @@ class LlamaOffer(msgspec.Struct, frozen=True):
             return f"it is for {self.system} on {self.arch}"
         if self.gpu == "cuda" and self.gpu not in machine.drivers:  # it would run, but is 40 times as large
             return "it is for NVIDIA's GPUs"
+        pinned = (each for each in suitable(machine) if each.name == self.archive_name)
+        if obstacle := next((each.obstacle(machine) for each in pinned), ""):
+            return obstacle
         lacking = sorted(set(self.features) - features)
         return f"it was compiled for a processor with {', '.join(lacking[:3])}" if lacking else ""
 

@@ -11,8 +11,9 @@ from meshd.config import Config
 from meshd.device import Gpu, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
-from meshd.hosting.placement import Placement, choose, listed_by, place
+from meshd.hosting.placement import Placement, choose, place
 from meshd.inference.engines import ENGINES, torch_may_have_gpus
+from meshd.inference.gpu_trial import cause_in
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.models.store import LocalModel
 from meshd.vocabulary import MB
@@ -82,9 +83,8 @@ def test_an_unlikely_gpu_is_looked_for_only_when_asked_for(tmp_path, monkeypatch
     served = LocalModel(spec(), tmp_path)
     assert trio.run(place, Config(), served, PROCESSOR) == PROCESSOR
     assert not caplog.text
-    with pytest.raises(UsageError, match="--device xpu: json finds no such GPU: it needs a driver"):
+    with pytest.raises(UsageError, match="--device xpu: no GPU is usable: too old; --device cpu"):
         trio.run(place, Config(device="xpu"), served, PROCESSOR)
-    assert "no GPU is usable: too old" in caplog.text
 
 
 def test_a_second_model_finds_the_capacity_that_the_first_found(tmp_path, monkeypatch):
@@ -99,8 +99,45 @@ def test_a_second_model_finds_the_capacity_that_the_first_found(tmp_path, monkey
 def test_a_driver_that_ends_its_process_is_no_gpu(tmp_path, monkeypatch, caplog):
     (tmp_path / "driver.py").write_text("import os; os.kill(os.getpid(), 9)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    assert trio.run(listed_by, "driver") == []
-    assert "GPUs cannot be listed" in caplog.text
+    monkeypatch.setitem(
+        ENGINES, "torch", replace(ENGINES["torch"], packages=(), gpus="driver", may_have_gpus=lambda: True)
+    )
+    assert not trio.run(place, Config(), LocalModel(spec(), tmp_path), PROCESSOR).gpu
+    assert "m runs on the processor, because GPUs cannot be listed" in caplog.text
+
+
+@pytest.mark.parametrize(("backend", "taken"), [("xpu", False), ("mps", True)])
+def test_of_built_in_gpus_that_are_not_timed_auto_takes_only_apples(tmp_path, monkeypatch, backend, taken):
+    (tmp_path / f"{backend}_gpus.py").write_text(f"print({json.dumps([asdict(replace(SHARED, backend=backend))])!r})")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr("platform.machine", lambda: "arm64")
+    kind = replace(ENGINES["torch"], packages=(), gpus=f"{backend}_gpus", may_have_gpus=lambda: True)
+    monkeypatch.setitem(ENGINES, "torch", kind)
+    placed = trio.run(place, Config(), LocalModel(spec(), tmp_path), PROCESSOR)
+    assert (bool(placed.gpu), "is built in" in placed.warning) == (taken, not taken)
+
+
+@pytest.mark.parametrize(
+    ("output", "status", "cause"),
+    [
+        (
+            "terminate called after throwing an instance of 'std::runtime_error'\n  what():  Too small.\n",
+            -6,
+            "Too small",
+        ),
+        (
+            "found 1 device\nCUDA error: no kernel image\n  current device: 0\n/a/b.cu:88: CUDA error",
+            -6,
+            "CUDA error: no kernel image",
+        ),
+        ("/a/b.cpp:12: GGML_ASSERT(x) failed", -6, "GGML_ASSERT(x) failed"),
+        ("found 1 device", -11, "it crashes (Segmentation fault)"),
+        ("", 3, "it ends with status 3"),
+    ],
+)
+@pytest.mark.skipif(sys.platform != "linux", reason="the signals are those of Linux")
+def test_the_cause_is_picked_out_of_what_a_driver_writes(output, status, cause):
+    assert cause_in(output, status) == cause
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from meshd.config import Config
 from meshd.inference import engines as table
 from meshd.inference.llama_engine import location
 from meshd.install import archives, bootstrap, downloads, engines, llama, offer, source_build
-from meshd.install.archives import OPENMP, Archive, Download, Platform
+from meshd.install.archives import OPENMP, Archive, Download, Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.downloads import Downloads
 from meshd.install.engines import Added, LlamaSources, install_engine
@@ -130,8 +131,8 @@ class Device:
     def _try(self, folder, bindings):
         text = (folder / "libllama.so").read_text()
         if text == "crashes" or (text == OPENMP and not (folder / OPENMP).exists()):
-            raise InstallFailed(text)
-        return int(text == "finds a GPU")
+            raise TrialFailed(text)
+        return Trial(int(text == "finds a GPU"), ("Vulkan0 aborts",) if text == "finds a broken GPU" else ())
 
 
 @pytest.fixture
@@ -142,7 +143,12 @@ def device(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("gpu", "taken", "said"),
-    [(b"finds a GPU", "gpu", ""), (b"works", "cpu", "gpu: it finds no GPU"), (b"crashes", "cpu", "gpu: crashes")],
+    [
+        (b"finds a GPU", "gpu", ""),
+        (b"works", "cpu", "gpu: it finds no GPU"),
+        (b"crashes", "cpu", "gpu: crashes"),
+        (b"finds a broken GPU", "cpu", "gpu: Vulkan0 aborts"),
+    ],
 )
 def test_the_trial_load_decides_and_only_the_archive_in_use_is_kept(device, gpu, taken, said, capsys):
     sources = device.publish(gpu, b"works")
@@ -150,6 +156,51 @@ def test_the_trial_load_decides_and_only_the_archive_in_use_is_kept(device, gpu,
     assert said in capsys.readouterr().err
     assert [path.name for path in llama.downloads().folder.iterdir()] == [llama.unpacked().files[0].sha256]
     assert install_engine(None, LlamaSources(CLOSED)) == Added("gguf", "")
+
+
+def test_an_archive_that_has_failed_is_fetched_again_only_with_other_drivers(device, monkeypatch, capsys):
+    def fetched():
+        install_engine("auto", sources)
+        said = capsys.readouterr().err
+        assert "Vulkan0 aborts" in said
+        return "fetching gpu" in said
+
+    sources = device.publish(b"finds a broken GPU", b"works")
+    assert [fetched(), fetched(), fetched()] == [True, False, False]
+    monkeypatch.setattr(archives, "this_platform", lambda: Platform("Linux", "x86_64", ("vulkan",), "2.41"))
+    assert [fetched(), fetched()] == [True, False]
+    shutil.rmtree(engines.known_obstacle(sources.candidates()[0]).rpartition("delete ")[2])
+    assert fetched()
+
+
+def test_an_archive_that_did_not_arrive_is_asked_for_again(device):
+    sources = device.publish(b"finds a GPU", b"works")
+    (device.folder / "gpu").rename(device.folder / "away")
+    assert install_engine("auto", sources).how == "from cpu"
+    (device.folder / "away").rename(device.folder / "gpu")
+    assert install_engine("auto", sources).how == "from gpu"
+
+
+@pytest.mark.parametrize(
+    ("machine", "asked", "said"),
+    [
+        (Platform("Linux", "x86_64", ("cuda",), "2.36"), ["ubuntu-x64"], "needs glibc 2.38, and this system has 2.36"),
+        (Platform("Linux", "x86_64", ("cuda",), "2.41", "too old"), ["ubuntu-x64"], "12.8-x64.tar.gz: too old"),
+        (Platform("Linux", "x86_64", ("cuda",), "2.100"), ["ubuntu-cuda-12.8-x64", "ubuntu-x64"], "unreachable"),
+        (Platform("Linux", "aarch64", ("vulkan",), "2.4"), [], "needs glibc 2.38"),
+    ],
+)
+def test_an_archive_that_cannot_run_is_not_fetched(device, monkeypatch, capsys, *, machine, asked, said):
+    def fetch(_self, place, _sha256):
+        places.append(place.partition("-bin-")[2].removesuffix(".tar.gz"))
+        raise InstallFailed("unreachable")
+
+    places = []
+    monkeypatch.setattr(archives, "this_platform", lambda: machine)
+    monkeypatch.setattr(Downloads, "fetch", fetch)
+    install_engine("auto", LlamaSources(CLOSED))
+    assert places == asked
+    assert said in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -266,6 +317,9 @@ def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
     assert "NVIDIA" in offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, gpu="cuda").misfit(
         machine, features
     )
+    name = archives.ARCHIVES["Linux", "x86_64"][0].name
+    cuda = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, archive_name=name, gpu="cuda")
+    assert "glibc" in cuda.misfit(Platform("Linux", "x86_64", ("cuda",), "2.35"), features)
 
 
 @given(st.binary() | st.text().map(lambda text: f'{{"system":"","arch":"","version":"","wheel":"{text}"}}'.encode()))

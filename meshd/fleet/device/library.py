@@ -11,7 +11,6 @@ from typing import IO, Any
 from meshd.fleet.device import places
 from meshd.inference.llama_engine import location
 from meshd.install import archives, shell
-from meshd.install.bootstrap import InstallFailed
 
 
 def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
@@ -31,9 +30,11 @@ def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
         wheel, openmp = (part / "archives" / name for name in (request["wheel"], archives.OPENMP))
         if openmp.exists() and not archives.loads(archives.OPENMP):
             shutil.copy(openmp, folder)
-        done = shell.run([sys.executable, *archives.TRIAL, folder], timeout_s=180, env={"PYTHONPATH": str(wheel)})
-        if not archives.gpus_found(done, folder) and request["archive"]["gpu"]:
-            raise InstallFailed("it finds no GPU")
+        command = [sys.executable, *archives.TRIAL, str(folder)]
+        done = shell.run(command, timeout_s=archives.TRIAL_LOAD_S, env={"PYTHONPATH": str(wheel)})
+        trial = archives.read_trial(done, folder)
+        if request["archive"]["gpu"]:
+            trial.require_gpu()
         for path in (wheel, openmp):
             path.unlink(missing_ok=True)
         (folder / archives.ORIGIN).write_text(json.dumps(request["archive"]), encoding="utf-8")

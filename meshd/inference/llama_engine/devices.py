@@ -22,6 +22,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.location import library_file, library_folder
 
 _CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # ggml_backend_dev_type
+_TROUBLES: Final = (3, 4)  # ggml_log_level of warnings and errors
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # as ``--device`` names them
 _FEATURES: Final = (
     # Linux's name, the library's name, what its absence costs
@@ -30,6 +31,12 @@ _FEATURES: Final = (
     ("i8mm", "MATMUL_INT8", "prompts take longer"),
     ("avx512f", "AVX512", "prompts take longer"),
 )
+
+
+class ArenaOptions(ctypes.Structure):
+    """``struct ggml_init_params``."""
+
+    _fields_ = [("size", ctypes.c_size_t), ("memory", ctypes.c_void_p), ("no_alloc", ctypes.c_bool)]
 
 
 def _libraries() -> Path:
@@ -46,19 +53,66 @@ def shared_library(name: str) -> ctypes.CDLL:
 
 @functools.cache
 def load_backends() -> None:
-    """Start the library. An official build picks its kernels now, from the files beside it. Raises EngineFailed.
+    """Start the library for the processor. An official build gets its kernels now, from the files beside it. Raises EngineFailed.
 
-    Left to itself, it would look for them beside Python and in the current folder, and run what it finds there.
+    No GPU's backend is loaded before `gpus` is called, so a broken driver cannot harm a process that computes on the processor.
     """
-    if not backend_call("reg_count", ctypes.c_size_t):
-        backend_call("load_all_from_path", None, os.fsencode(_libraries()))
+    os.environ.setdefault(
+        "GGML_NO_BACKTRACE", "1"
+    )  # it would start a debugger, whose output buries the reason of an abort
     if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
-        raise EngineFailed(f"llama.cpp in {_libraries()} has no kernels for this processor: run `meshd install`")
+        backend_call("load", ctypes.c_void_p, os.fsencode(_best_kernels()))
+    if not backend_call("dev_by_type", ctypes.c_void_p, _CPU):
+        raise EngineFailed(f"llama.cpp in {_libraries()} cannot load its kernels: run `meshd install`")
     shared_library("llama").llama_backend_init()
+
+
+def _best_kernels() -> Path:
+    """The processor's backend that rates itself highest here. The library's own search would also load every GPU's."""
+    scores: dict[Path, int] = {}
+    trouble = ""
+    for path in sorted(_libraries().glob("*ggml-cpu*")):
+        try:
+            backend = ctypes.CDLL(str(path))
+        except OSError as error:
+            trouble = f" ({error})"
+        else:
+            scores[path] = backend.ggml_backend_score() if hasattr(backend, "ggml_backend_score") else 1
+    if not any(scores.values()):
+        raise EngineFailed(f"llama.cpp has no kernels for this processor{trouble}: run `meshd install`")
+    return max(scores, key=scores.__getitem__)
+
+
+@functools.cache
+def _load_gpu_backends() -> None:
+    """Left to itself, the library would look for them beside Python and in the current folder, and run what it finds there."""
+    load_backends()
+    backend_call("load_all_from_path", None, os.fsencode(_libraries()))
+
+
+def processor() -> ctypes.c_void_p:
+    """The library's handle of the processor. Raises EngineFailed."""
+    load_backends()
+    return ctypes.c_void_p(backend_call("dev_by_type", ctypes.c_void_p, _CPU))
+
+
+def _write_trouble(level: int, text: bytes, _data: int) -> None:
+    if level in _TROUBLES:
+        sys.stderr.write(text.decode(errors="replace"))
+
+
+_LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_write_trouble)
+
+
+def log_only_troubles() -> None:
+    """Keep the library's chatter from stderr, where the parent process looks for the cause of a failure."""
+    shared_library("ggml-base").ggml_log_set(_LOG_CALLBACK, None)
 
 
 def llama_may_have_gpus() -> bool:
     """False if llama.cpp was built with no backend beside the processor's, each of which is a library of its own."""
+    if os.environ.get("GGML_BACKEND_PATH"):  # the library's way to add one
+        return True
     try:
         backends = {found[1] for path in _libraries().iterdir() if (found := re.search(r"ggml-([a-z]+)", path.name))}
     except OSError:
@@ -76,7 +130,7 @@ def backend_call(name: str, result: Any, *arguments: Any) -> Any:
 
 def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
     """Each GPU, with the library's handle of it."""
-    load_backends()
+    _load_gpu_backends()
     for index in range(backend_call("dev_count", ctypes.c_size_t)):
         handle = ctypes.c_void_p(backend_call("dev_get", ctypes.c_void_p, ctypes.c_size_t(index)))
         kind = backend_call("dev_type", ctypes.c_int, handle)
@@ -92,16 +146,26 @@ def gpus() -> Iterator[tuple[Gpu, ctypes.c_void_p]]:
         yield Gpu(name, backend, model, free.value, integrated=kind == _INTEGRATED or backend == "mps"), handle
 
 
-def unused_features(system_info: str, processor: Collection[str]) -> list[str]:
+def gpu_named(name: str) -> tuple[Gpu, ctypes.c_void_p]:
+    """A GPU that `gpus` has listed before. Raises EngineFailed."""
+    for gpu, handle in gpus():
+        if gpu.name == name:
+            return gpu, handle
+    raise EngineFailed(f"llama.cpp does not find the GPU {name} any more")
+
+
+def unused_features(system_info: str, features: Collection[str]) -> list[str]:
     """A warning for the most valuable feature that the processor has and the build does not use, if there is one."""
     used = re.findall(r"(\w+) = 1", system_info)
     cure = "compile it on this device (docs/models.md, GGUF)"
     return [
         f"llama.cpp was built without {name}, which this processor has: {cost}; {cure}"
         for flag, name, cost in _FEATURES
-        if flag in processor and name not in used
+        if flag in features and name not in used
     ][:1]
 
 
 if __name__ == "__main__":
-    json.dump([asdict(gpu) for gpu, _ in gpus()], sys.stdout)
+    log_only_troubles()
+    found = [asdict(gpu) for gpu, _ in gpus()]
+    sys.stdout.write(f"\n{json.dumps(found)}\n")  # a line of its own: a driver may print too

@@ -16,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.devices import backend_call, shared_library
+from meshd.inference.llama_engine.devices import ArenaOptions, backend_call, shared_library
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
@@ -77,12 +77,6 @@ class GgmlTensor(ctypes.Structure):
         return copy
 
 
-class _ArenaOptions(ctypes.Structure):
-    """``struct ggml_init_params``."""
-
-    _fields_ = [("size", _SIZE), ("memory", _ADDRESS), ("no_alloc", ctypes.c_bool)]
-
-
 @functools.cache
 def function(name: str, result: Any, *arguments: Any) -> Any:
     """``ggml_NAME``, with the types of its result and its arguments."""
@@ -92,7 +86,7 @@ def function(name: str, result: Any, *arguments: Any) -> Any:
 
 
 def _arena(size: int) -> int:
-    return function("init", _ADDRESS, _ArenaOptions)(_ArenaOptions(size, None, True))
+    return function("init", _ADDRESS, ArenaOptions)(ArenaOptions(size, None, True))
 
 
 @functools.cache

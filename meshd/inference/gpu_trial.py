@@ -1,0 +1,36 @@
+"""Reads the processes that list and try GPUs, for the installer and the node. Standard library only."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+from typing import Final
+
+from meshd.device import Gpu
+
+TRIAL_S: Final = 120.0  # at its first use, a driver compiles the kernels
+_LONGEST: Final = 200
+
+
+def gpus_in(output: str) -> list[Gpu]:
+    """Return the GPUs in the output of `EngineKind.gpus`. A driver may have printed lines of its own."""
+    found = re.search(r'^\[\{"name".*\}\]', output, re.MULTILINE)
+    return [Gpu(**fields) for fields in json.loads(found[0])] if found else []
+
+
+def cause_in(output: str, status: int) -> str:
+    """Return the words that best explain why a process with this ``output`` ended with ``status``."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    # CUDA names the error first, and then the place where it happened.
+    errors = [line for line in lines if re.search(r"error: \S", line, re.IGNORECASE)]
+    killed = status < 0 and -status != signal.SIGABRT  # only an abort has last words
+    if errors:
+        cause = errors[0]
+    elif killed:
+        cause = f"it crashes ({signal.strsignal(-status)})"
+    elif lines:
+        cause = re.sub(r"^what\(\): *|^\S+:\d+: ", "", lines[-1])
+    else:
+        cause = f"it ends with status {status}"
+    return cause[:_LONGEST].rstrip(".")

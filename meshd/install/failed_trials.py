@@ -1,0 +1,50 @@
+"""Remembers the archives for a GPU that have failed their trial here, so that no later installation fetches them in vain.
+
+A failure counts until the GPUs, their drivers or the system's libraries change. Each is a small file among the engines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from pathlib import Path
+from typing import Final
+
+from meshd.inference.llama_engine import location
+from meshd.install import archives, prerequisites, shell
+from meshd.install.archives import Archive
+
+# Files whose content names a GPU or a driver, and files that are replaced with a driver. Both are below the root.
+_DESCRIPTIONS: Final = ("proc/driver/nvidia/version", "sys/class/drm/renderD*/device/uevent")
+_LIBRARIES: Final = ("usr/lib*/libvulkan*", "usr/lib/*/libvulkan*", "usr/share/vulkan/icd.d/*", "etc/vulkan/icd.d/*")
+_WINDOWS_LIBRARIES: Final = ("vulkan-1.dll", "msvcp140.dll", "DriverStore/FileRepository/*/*v*k*.json")
+
+
+def remember(archive: Archive, reason: str) -> None:
+    """Keep the reason why an archive has failed. One for the processor is small, and is always tried again."""
+    if archive.gpu:
+        with contextlib.suppress(OSError):  # it is then fetched once more
+            _path(archive).parent.mkdir(exist_ok=True)
+            _path(archive).unlink(missing_ok=True)  # an earlier environment may share the file
+            _path(archive).write_text(f"{_drivers()}\n{reason}", encoding="utf-8")
+
+
+def recall(archive: Archive) -> str:
+    """Return why an archive has failed with the present drivers, or ""."""
+    drivers, _, reason = shell.read(_path(archive)).partition("\n")
+    if not reason or drivers != _drivers():
+        return ""
+    return f"it has failed with these drivers before: {reason}; to try it again, delete {_path(archive).parent}"
+
+
+def _path(archive: Archive) -> Path:
+    return location.engines_folder() / "failed" / archive.files[0].sha256
+
+
+def _drivers(root: Path = Path("/")) -> str:
+    """A hash of what decides whether a GPU computes."""
+    descriptions = [shell.read(path) for pattern in _DESCRIPTIONS for path in sorted(root.glob(pattern))]
+    libraries = [path for pattern in _LIBRARIES for path in root.glob(pattern)]
+    libraries += [path for pattern in _WINDOWS_LIBRARIES for path in prerequisites.system_folder().glob(pattern)]
+    times = [(str(path), path.lstat().st_mtime) for path in sorted(libraries)]
+    return hashlib.sha256(ascii((archives.this_platform(), descriptions, times)).encode()).hexdigest()

@@ -1,0 +1,62 @@
+"""What the archives need of the system: NVIDIA's driver is asked before a download, and Visual C++'s runtime is named."""
+
+import shutil
+import struct
+import subprocess
+import sys
+
+import pytest
+
+from meshd.install import archives
+from meshd.install.shell import Done
+
+DRIVER = """
+int cuInit(int flags) { return 0; }
+int cuDriverGetVersion(int *found) { *found = VERSION; return 0; }
+int cards[] = {CARDS};
+int cuDeviceGetCount(int *found) { *found = sizeof cards / sizeof *cards; return 0; }
+int cuDeviceGet(int *found, int index) { *found = index; return 0; }
+int cuDeviceGetAttribute(int *found, int which, int i) { *found = which == 75 ? cards[i] / 10 : cards[i] % 10; return 0; }
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler")
+@pytest.mark.parametrize(
+    ("version", "cards", "obstacle"),
+    [
+        (12040, "75", "this card needs NVIDIA's driver 570 or newer, and the one here is for CUDA 12.4"),
+        (12040, "75,86", ""),
+        (12080, "61", ""),
+        (11040, "86", "this card needs NVIDIA's driver 525 or newer, and the one here is for CUDA 11.4"),
+        (11040, "35", "NVIDIA's driver finds no card that CUDA 12 supports"),
+        ("*(int*)0", "89", "NVIDIA's driver does not answer, or its libcuda.so.1 is missing"),
+    ],
+)
+def test_the_driver_is_asked_whether_it_runs_the_archive(tmp_path, monkeypatch, version, cards, obstacle):
+    options = ["-shared", "-fPIC", f"-DVERSION={version}", f"-DCARDS={cards}", "-o", tmp_path / "libcuda.so.1"]
+    subprocess.run([shutil.which("cc"), *options, "-xc", "-"], input=DRIVER, text=True, check=True)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+    (tmp_path / "nvidia0").touch()
+    assert archives.this_platform(tmp_path).cuda_obstacle.partition(" (")[0] == obstacle
+
+
+@pytest.mark.parametrize(
+    ("imports", "minor", "said"),
+    [
+        (b"MSVCP140.dll", None, "is missing"),
+        (b"MSVCP140.dll", 29, "14.29 is too old"),
+        (b"MSVCP140.dll", 44, ""),
+        (b"", None, ""),
+    ],
+)
+def test_a_library_that_fails_on_windows_names_the_runtime_that_it_lacks(tmp_path, monkeypatch, imports, minor, said):
+    monkeypatch.setattr("platform.system", lambda: "Windows")
+    monkeypatch.setenv("SYSTEMROOT", str(tmp_path))
+    (tmp_path / "ggml-base.dll").write_bytes(b"MZ" + imports)
+    (tmp_path / "System32").mkdir()
+    if minor:
+        (tmp_path / "System32/msvcp140.dll").write_bytes(b"MZ" + struct.pack("<2I2H", 0xFEEF04BD, 0x10000, minor, 14))
+    with pytest.raises(archives.TrialFailed, match="Could not find module") as failed:
+        archives.read_trial(Done(1, "FileNotFoundError: Could not find module"), tmp_path)
+    assert (f"Visual C++ runtime {said}: install https" in str(failed.value)) == bool(said)
+    assert ("Visual" in str(failed.value)) == bool(said)
