@@ -122,7 +122,7 @@ def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_
         library.copy_into(tmp_path / "site", device.built["archive"])
         monkeypatch.setattr(location, "engines_folder", lambda: tmp_path / "site" / location.FOLDER)
         assert llama.downloads().find(llama.unpacked().files[0].sha256)
-        assert llama.try_library(location.unpacked_folder(), bindings=True) == 0
+        assert llama.try_library(location.unpacked_folder(), bindings=True).gpus == 0
 
 
 @pytest.mark.parametrize(
