@@ -23,7 +23,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
-from meshd.inference.llama_engine.devices import gpus, load_backends
+from meshd.inference.llama_engine.devices import gpu_named, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function, tensors_are_known
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.slices import GgufSlice
@@ -37,6 +37,7 @@ VERSION: Final = str(lib.__version__)
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _MANY: Final = 1 << 30
+_BACKEND_FAILED: Final = (-2, -3)  # results of llama_process: no memory, or a failed computation
 _UNMAPPED: Final = 0  # llama_load_mode
 _NO_CELLS: Final = struct.pack("<2I", 1, 0)  # a saved cache of one stream
 _TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _MANY)
@@ -97,10 +98,8 @@ class Model:
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
-        found = [(each.model, handle) for each, handle in gpus() if each.name == gpu] if gpu else []
-        if gpu and not found:
-            raise EngineFailed(f"llama.cpp does not find the GPU {gpu} any more")
-        self.gpu_model = found[0][0] if found else ""
+        found = [gpu_named(gpu)] if gpu else []
+        self.gpu_model = found[0][0].model if found else ""
         # Always pass a list: by default a GPU build runs prefill on the GPU even if the weights are not there.
         self._devices = (_ADDRESS * 2)(*(handle for _, handle in found))
         options = lib.llama_model_default_params()
@@ -218,6 +217,7 @@ class Context:
     ) -> None:
         self.cells, self.rows = cells, rows
         self._joined = False
+        self._on_gpu = bool(model.gpu_model)
         self._windows, self._suffix = windows, _NO_CELLS if windows else b""
         self._runner = runner = GraphRunner(backend, windows) if backend else None
         self._evaluator: Evaluator = runner or GraphTap()
@@ -279,6 +279,9 @@ class Context:
         code = lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch)
         if self._windows:
             self._empty_window_cache(set(sequences))
+        if self._on_gpu and code in _BACKEND_FAILED:
+            # A driver then rejects all further work of the process. So the worker exits, and its node starts another.
+            raise SystemExit(f"llama.cpp did not compute on the GPU: {last_error()}")
         if code not in (0, 1):
             raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {last_error()}")
         return bool(code == 0)
