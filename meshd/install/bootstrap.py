@@ -12,6 +12,7 @@ import contextlib
 import csv
 import errno
 import hashlib
+import importlib
 import io
 import os
 import platform
@@ -30,6 +31,7 @@ from urllib.parse import unquote, urljoin, urlsplit
 
 if TYPE_CHECKING:
     import ssl
+    from types import ModuleType
 
 ENGINE_CHOICES: Final = ("auto", "gguf", "torch", "torch-pypi")
 PIP_WHEEL: Final = "pip-25.2-py3-none-any.whl"
@@ -240,12 +242,24 @@ def trusted_certificates(settings: Mapping[str, str]) -> ssl.SSLContext:
     import ssl  # noqa: PLC0415 - as in `ensure_pip`
 
     context = ssl.create_default_context()
+    if sys.platform == "darwin" and (truststore := _library_of_pip("truststore")):  # Python cannot read the keychain
+        context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if certifi := _library_of_pip("certifi"):  # some Pythons and systems have no certificates at all
+        context.load_verify_locations(certifi.where())
     bundle = settings.get("cert") or os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE")
     if bundle and Path(bundle).expanduser().is_dir():
         context.load_verify_locations(capath=Path(bundle).expanduser())
     elif bundle:
         context.load_verify_locations(Path(bundle).expanduser())
     return context
+
+
+def _library_of_pip(name: str) -> ModuleType | None:
+    """Return a library that pip uses: the installed one, else pip's own copy."""
+    for module in (name, f"pip._vendor.{name}"):
+        with contextlib.suppress(ImportError):
+            return importlib.import_module(module)
+    return None
 
 
 def address_of(project: str, file: str, python: Path | None = None) -> str:

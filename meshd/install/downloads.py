@@ -1,47 +1,75 @@
-"""Files that are accepted only with their SHA-256, and kept under it. Raises InstallFailed."""
+"""Files that are accepted only with their SHA-256, and kept under it. A broken transfer is continued. Raises InstallFailed."""
 
 from __future__ import annotations
 
 import hashlib
 import http.client
+import queue
+import ssl
+import sys
 import tempfile
 import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
-from io import BufferedIOBase
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
-from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note
+from meshd.install.bootstrap import PROGRESS_S, InstallFailed, note, pip_settings, trusted_certificates
 
-CONNECT_S: Final = 5.0
-STALL_S: Final = 20.0
+CONNECT_S: Final = 15.0  # for each server on the way, as pip allows
+STALL_S: Final = 30.0
+ATTEMPTS: Final = 15  # consecutive, without progress: they outlast five minutes without a network
+FEW_ATTEMPTS: Final = 3  # while no byte has come
+PAUSE_S: Final = 1.0  # it doubles with each attempt
+LONGEST_PAUSE_S: Final = 30.0
 MAX_BYTES: Final = 1 << 30
 PIECE: Final = 1 << 18
-_SLOWEST: Final = 10_000  # bytes a second
+_FOR_NOW: Final = (408, 425, 429, 500, 502, 503, 504)
 
 
 class Unreachable(InstallFailed):
     """A server does not answer, so its other files need not be tried."""
 
 
+class _Interrupted(InstallFailed):
+    """A failure that may pass. ``silent``: the server has not answered at all."""
+
+    def __init__(self, message: str, *, silent: bool = False) -> None:
+        super().__init__(message)
+        self.silent = silent
+
+
+class _Damaged(InstallFailed):
+    """What has arrived is not worth keeping."""
+
+
 class Incoming:
-    """A file while it arrives."""
+    """A file while it arrives. ``file`` may have its beginning already."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self.digest, self.size = file, hashlib.sha256(), 0
+        self._file = file
+        self.digest = hashlib.sha256()
+        file.seek(0)
+        while data := file.read(PIECE):
+            self.digest.update(data)
+        self.size = file.tell()
 
     def write(self, data: bytes) -> None:
         self.size += len(data)
         if self.size > MAX_BYTES:
-            raise InstallFailed(f"it is larger than {MAX_BYTES >> 20} MB")
+            raise _Damaged(f"it is larger than {MAX_BYTES >> 20} MB")
         self.digest.update(data)
         self._file.write(data)
+
+    def restart(self) -> None:
+        self._file.truncate(0)
+        self.digest = hashlib.sha256()
+        self.size = 0
 
 
 class Downloads:
@@ -60,15 +88,29 @@ class Downloads:
             return None
 
     @contextmanager
-    def receiving(self, sha256: str) -> Iterator[Incoming]:
-        """Keep what is written, if it has the hash. Raises InstallFailed, OSError."""
+    def receiving(self, sha256: str, *, resume: bool = False) -> Iterator[Incoming]:
+        """Keep what is written, if it has the hash. Raises InstallFailed, OSError.
+
+        ``resume``: begin with what an earlier call has left, and leave to a later one what has come if this one fails.
+        """
         self.folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self.folder, prefix=".") as scratch:
-            part = Path(scratch, "part")
-            with part.open("wb") as file:
-                yield (incoming := Incoming(file))
+            part = Path(scratch, "part")  # there, no other process writes to it
+            if resume:
+                with suppress(FileNotFoundError):
+                    self._left_over(sha256).replace(part)
+            try:
+                with part.open("a+b") as file:
+                    incoming = Incoming(file)
+                    yield incoming
+            except _Damaged:
+                raise
+            except (InstallFailed, KeyboardInterrupt):
+                if resume and part.stat().st_size:
+                    part.replace(self._left_over(sha256))
+                raise
             if (found := incoming.digest.hexdigest()) != sha256:
-                raise InstallFailed(f"its SHA-256 is {found[:16]}…, not the expected {sha256[:16]}…")
+                raise _Damaged(f"its SHA-256 is {found[:16]}…, not the expected {sha256[:16]}…")
             part.replace(self.folder / sha256)
 
     def fetch(self, place: str, sha256: str, *, proxy: bool = True) -> Path:
@@ -77,47 +119,156 @@ class Downloads:
             return found
         if _host(place) in self._silent:
             raise Unreachable(f"{_host(place)} did not answer")
+        is_url = "://" in place
+        resumes = is_url and self._left_over(sha256).is_file()
         try:
-            with _opened(place, proxy=proxy) as source, self.receiving(sha256) as incoming:
-                began = shown = time.monotonic()
-                while data := source.read1(PIECE):
-                    incoming.write(data)
-                    if (now := time.monotonic()) - shown >= PROGRESS_S:
-                        shown = now
-                        note(f"  {now - began:.0f} s: {incoming.size >> 20} MB")
-                    if incoming.size < (now - began - STALL_S) * _SLOWEST:
-                        raise Unreachable(f"{_host(place)} sends too slowly")
+            with self.receiving(sha256, resume=is_url) as incoming:
+                if is_url:
+                    _Transfer(place, incoming, proxy=proxy).run()
+                else:
+                    _copy(Path(place).expanduser(), incoming)
         except Unreachable:
             self._silent.add(_host(place))
             raise
-        except (OSError, ValueError, http.client.HTTPException) as error:
-            raise InstallFailed(f"{_host(place)}: {getattr(error, 'strerror', '') or error}") from None
+        except _Damaged:
+            if not resumes:
+                raise
+            return self.fetch(place, sha256, proxy=proxy)  # the old beginning may have been the wrong part
+        except (OSError, ValueError) as error:
+            where = getattr(error, "filename", None) or self.folder
+            raise InstallFailed(f"{where if isinstance(error, OSError) else place}: {_reason(error)}") from None
         return self.folder / sha256
 
+    def _left_over(self, sha256: str) -> Path:
+        return self.folder / f"{sha256}.part"
 
-def _opened(place: str, *, proxy: bool) -> BufferedIOBase:
-    """Open a path or URL. A thread does the waiting, because no timeout of a socket covers the look-up of a name."""
-    if "://" not in place:
-        return Path(place).expanduser().open("rb")
-    opener = urllib.request.build_opener(*([] if proxy else [urllib.request.ProxyHandler({})]))
-    response: Future[BufferedIOBase] = Future()
+
+def _copy(path: Path, incoming: Incoming) -> None:
+    with path.open("rb") as file:
+        while data := file.read(PIECE):
+            incoming.write(data)
+
+
+class _Transfer:
+    """Gets the rest of a file from a URL, for as long as there is progress."""
+
+    def __init__(self, url: str, incoming: Incoming, *, proxy: bool) -> None:
+        self._url = url
+        self._host = _host(url)
+        self._incoming = incoming
+        self._proxy = proxy
+        self._began = self._shown = time.monotonic()
+
+    def run(self) -> None:
+        furthest = first = self._incoming.size
+        failures = 0
+        while True:
+            try:
+                return self._attempt()
+            except _Interrupted as error:
+                failures = 1 if self._incoming.size > furthest else failures + 1
+                furthest = max(furthest, self._incoming.size)
+                if failures >= (ATTEMPTS if furthest > first else FEW_ATTEMPTS):
+                    later = "; the next try goes on from there" if self._incoming.size else ""
+                    raise (Unreachable if error.silent else InstallFailed)(f"{error}{later}") from None
+                if failures == 1:
+                    note(f"  {error}; trying again")
+                time.sleep(min(PAUSE_S * 2 ** (failures - 1), LONGEST_PAUSE_S))
+
+    def _attempt(self) -> None:
+        incoming = self._incoming
+        with self._open() as response:
+            if response.status != HTTPStatus.PARTIAL_CONTENT:
+                incoming.restart()
+            while data := self._read(response):
+                incoming.write(data)
+                if (now := time.monotonic()) - self._shown >= PROGRESS_S:
+                    self._shown = now
+                    note(f"  {now - self._began:.0f} s: {incoming.size >> 20} MB")
+
+    def _read(self, response: http.client.HTTPResponse) -> bytes:
+        try:
+            data = response.read1(PIECE)
+            if not data and getattr(response, "length", None):
+                raise ConnectionError("the connection was closed")
+        except (OSError, http.client.HTTPException) as error:
+            size_mb = self._incoming.size >> 20
+            raise _Interrupted(f"the download from {self._host} broke after {size_mb} MB ({_reason(error)})") from None
+        return data
+
+    def _open(self) -> http.client.HTTPResponse:
+        rest = {"Range": f"bytes={self._incoming.size}-"} if self._incoming.size else {}
+        try:
+            request = urllib.request.Request(self._url, headers=rest)  # noqa: S310 - the hash decides, whatever the scheme
+            return _respond(request, proxy=self._proxy)
+        except urllib.error.HTTPError as error:
+            error.close()
+            if rest and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                self._incoming.restart()
+                return self._open()
+            failure = _Interrupted if error.code in _FOR_NOW else InstallFailed
+            raise failure(f"{self._host} answers HTTP {error.code}") from None
+        except (OSError, http.client.HTTPException) as error:
+            cause = getattr(error, "reason", error) if isinstance(error, urllib.error.URLError) else error
+            if isinstance(cause, ssl.SSLCertVerificationError):
+                raise Unreachable(
+                    f"the certificate of {self._host} is not trusted ({cause.verify_message}): check this device's date, "
+                    "and name the certificate of a proxy in PIP_CERT"
+                ) from None
+            raise _Interrupted(f"{self._host} does not answer ({_reason(cause)})", silent=True) from None
+
+
+class _Https(urllib.request.HTTPSHandler):
+    """Trusts what pip does. Reading all certificates takes a small board a second, so plain HTTP does without."""
+
+    def __init__(self, settings: Mapping[str, str]) -> None:
+        urllib.request.AbstractHTTPHandler.__init__(self)
+        self._settings = settings
+
+    def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
+        try:
+            context = trusted_certificates(self._settings)
+        except OSError as error:
+            raise InstallFailed(f"the certificates that pip is set to use cannot be read: {_reason(error)}") from None
+        return self.do_open(http.client.HTTPSConnection, req, context=context)
+
+
+def _respond(request: urllib.request.Request, *, proxy: bool) -> http.client.HTTPResponse:
+    """Send a request. A thread does the waiting, because no timeout of a socket covers the look-up of a name."""
+    events: queue.SimpleQueue[http.client.HTTPResponse | Exception | None] = queue.SimpleQueue()
+
+    class Redirects(urllib.request.HTTPRedirectHandler):
+        def redirect_request(self, *arguments: Any, **named: Any) -> urllib.request.Request | None:
+            events.put(None)  # progress: the next server has its own time
+            return super().redirect_request(*arguments, **named)
+
+    settings = pip_settings(Path(sys.executable))
+    handlers: list[urllib.request.BaseHandler] = [Redirects(), _Https(settings)]
+    if not proxy:
+        handlers.append(urllib.request.ProxyHandler({}))
+    elif "proxy" in settings:
+        handlers.append(urllib.request.ProxyHandler(dict.fromkeys(("http", "https"), settings["proxy"])))
 
     def connect() -> None:
         try:
-            response.set_result(opener.open(place, timeout=STALL_S))
-        except (OSError, ValueError, http.client.HTTPException) as error:
-            response.set_exception(error)
+            events.put(urllib.request.build_opener(*handlers).open(request, timeout=STALL_S))
+        except (OSError, ValueError, http.client.HTTPException, InstallFailed) as error:
+            events.put(error)
 
     threading.Thread(target=connect, daemon=True).start()
-    try:
-        return response.result(CONNECT_S)
-    except urllib.error.HTTPError as error:
-        error.close()
-        raise InstallFailed(f"{_host(place)} answers HTTP {error.code}") from None
-    except OSError as error:
-        reason = str(getattr(error, "reason", error)) or f"nothing in {CONNECT_S:g} s"
-        cure = "; install ca-certificates and check the date" if "CERTIFICATE" in reason else ""
-        raise Unreachable(f"{_host(place)} does not answer ({reason}){cure}") from None
+    event = None
+    while event is None:
+        try:
+            event = events.get(timeout=CONNECT_S)
+        except queue.Empty:
+            raise TimeoutError(f"nothing in {CONNECT_S:g} s") from None
+    if isinstance(event, Exception):
+        raise event
+    return event
+
+
+def _reason(error: object) -> str:
+    return str(getattr(error, "strerror", "") or error) or type(error).__name__
 
 
 def _host(place: str) -> str:

@@ -89,6 +89,7 @@ def test_a_download_is_kept_only_with_its_hash_and_its_size(tmp_path, monkeypatc
 
 def test_a_silent_server_is_given_up_and_not_asked_again(tmp_path, monkeypatch):
     monkeypatch.setattr(downloads, "CONNECT_S", 0.05)
+    monkeypatch.setattr(downloads, "PAUSE_S", 0.0)
     kept = Downloads(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for cause in ("does not answer .nothing in", "did not answer"):
