@@ -27,6 +27,7 @@ _NEXT_BEST: Final = (
     *("Q4_K_XL", "Q4_K_L", "Q4_K_S", "Q4_K", "Q4_0", "IQ4_XS", "IQ4_NL", "MXFP4", "MXFP4_MOE"),
     *("Q5_K_M", "Q5_K_S", "Q6_K", "Q8_0", "Q3_K_M"),
 )
+_SYNONYMS: Final = {"Q3_K": "Q3_K_M", "Q4_K": "Q4_K_M", "Q5_K": "Q5_K_M"}  # for llama-quantize
 _BITS: Final = "456832"  # the order of all other quantisations
 
 
@@ -81,7 +82,13 @@ def _fitting(models: Mapping[str, Sequence[str]], wanted: str) -> list[str]:
     if named or quantisation_in(wanted) != wanted.upper():
         return named
     exact = [tag for tag, stem in stems.items() if quantisation_in(stem) == wanted.upper()]
-    return exact or [tag for tag, kind in kinds.items() if kind == plain_quantisation(wanted)]
+    plain = plain_quantisation(wanted) or ""
+    alike = [tag for tag, kind in kinds.items() if kind == plain]
+    return (
+        exact
+        or alike
+        or [tag for tag, kind in kinds.items() if _SYNONYMS.get(kind) == plain or _SYNONYMS.get(plain) == kind]
+    )
 
 
 def _rank(kind: str) -> tuple[int, int]:

@@ -12,6 +12,7 @@ from meshd.errors import DoesNotFit, LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.backup import BACKUP_FILE
 from meshd.models.catalog import BUILT_IN, CATALOG, sibling_of
+from meshd.models.hub_choice import choose_gguf, gguf_models
 from meshd.models.manifest import write_manifest
 from meshd.models.names import find_model
 from meshd.models.pull import pull
@@ -70,6 +71,18 @@ def test_every_name_of_the_catalog_means_its_own_row_and_finds_what_it_pulls():
             stored = recognise(name, quantised=True).name
             assert (catalog.listed(name), catalog.row_of(stored), find_model(name, [stored])) == (row, row, stored)
         assert not row.draft or catalog.listed(row.draft).gguf_mb < row.gguf_mb / 3
+
+
+def test_the_size_of_a_model_that_sees_includes_its_projector():
+    assert all(bool(row.projector_mb) == ("vision" in row.capabilities) for row in CATALOG)
+    assert catalog.listed("qwen2.5vl:3b").size_mb(gguf=True) * 2**20 == pytest.approx(3.27e9, rel=0.01)
+
+
+@pytest.mark.parametrize("typed", ["glm-4.7-flash", "glm-4.7-flash:q4_k_m"])
+def test_q4_k_is_another_name_for_q4_k_m(typed):
+    files = gguf_models(["GLM-4.7-Flash-Q4_K.gguf", "GLM-4.7-Flash-Q8_0.gguf"])
+    assert choose_gguf(files, recognise(typed, quantised=True).tag, "") == "Q4_K"
+    assert find_model("glm-4.7-flash", ["ggml-org/GLM-4.7-Flash-GGUF:Q4_K"])
 
 
 @pytest.fixture
