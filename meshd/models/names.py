@@ -25,6 +25,7 @@ USUAL_QUANTISATION: Final = "Q4_K_M"
 
 _HUB: Final = re.compile(r"(?:https?://+)?(?:www\.)?(?:hf\.co|huggingface\.co)/+", re.IGNORECASE)
 _OLLAMA: Final = re.compile(r"(?:https?://+)?(?:www\.|registry\.)?ollama\.(?:com|ai)/library/([^/?#]+)", re.IGNORECASE)
+_DIGEST_PREFIX: Final = re.compile(r"[0-9a-f]{8,32}")
 _PAGES: Final = ("tree", "blob", "resolve", "raw", "commit")
 _QUANTISATION: Final = re.compile(
     r"(?<![A-Za-z0-9])(?:UD[-_])?(?:I?Q[1-8]_[0-9A-Z]+(?:_[0-9A-Z]+)*|TQ[12]_0|MXFP4(?:_MOE)?|NVFP4|BF16|FP?16|FP?32)(?![A-Za-z0-9])",
@@ -113,6 +114,14 @@ def exact_model(given: str, known: Iterable[str]) -> str | None:
         return given
     spelled = spellings_of(given, names)
     return spelled[0] if len(spelled) == 1 else None
+
+
+def names_of_digest(given: str, digests: Mapping[str, str]) -> list[str]:
+    """The names of the one model whose digest begins with ``given``, which has at least eight digits. ``digests`` is by name."""
+    if not _DIGEST_PREFIX.fullmatch(given):
+        return []
+    names = sorted(name for name, digest in digests.items() if digest.startswith(given))
+    return names if len({digests[name] for name in names}) == 1 else []
 
 
 def deletion_hint(given: str, known: Collection[str]) -> str:

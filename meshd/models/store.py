@@ -22,7 +22,6 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import shutil
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -42,7 +41,15 @@ from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
-from meshd.models.names import deletion_hint, exact_model, find_model, nearest_model, spellings_of, without_host
+from meshd.models.names import (
+    deletion_hint,
+    exact_model,
+    find_model,
+    names_of_digest,
+    nearest_model,
+    spellings_of,
+    without_host,
+)
 from meshd.models.projector import with_projector
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
@@ -51,7 +58,6 @@ SLICE_FILES: Final = (
     "slice-*.gguf"  # copies of layers for llama.cpp: earlier versions kept them, now only a fallback makes any
 )
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
-_DIGEST_PREFIX: Final = re.compile(r"[0-9a-f]{8,32}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,11 +245,7 @@ class ModelStore:
         name = exact_model(given, [*registry, *self._removed_names()])
         if name in registry:
             return [name]
-        if name is None and _DIGEST_PREFIX.fullmatch(given):
-            names = [name for name, folder in registry.items() if folder.startswith(f"m-{given}")]
-            if len({registry[name] for name in names}) == 1:
-                return sorted(names)
-        return []
+        return names_of_digest(given, self.digests()) if name is None else []
 
     def remove(self, name: str, digest: str | None = None) -> int:
         """Remove a model, even a damaged one, and return the bytes freed (0 if another name shares the files).
