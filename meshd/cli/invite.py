@@ -28,7 +28,7 @@ from meshd.doctor.finding import span
 from meshd.errors import BadFrame, Forbidden, LocalError, NotFound, UsageError
 from meshd.identity import mesh_key
 from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.state_folder import StateFolder
+from meshd.identity.state_folder import StateFolder, require_writable
 from meshd.install.services.choice import choose, installed
 from meshd.invites import exchange
 from meshd.invites.link import JoinLink
@@ -129,6 +129,8 @@ def _show_revoked(answer: Mapping[str, Any], *, as_json: bool) -> None:
     typer.echo(json.dumps(answer, indent=2) if as_json else done)
     if answer["unreached"]:
         typer.echo(f"not confirmed by {', '.join(answer['unreached'])}; the node keeps trying", err=True)
+    if notice := answer.get("notice"):
+        warn(notice)
 
 
 def _span(seconds: int) -> str:
@@ -168,9 +170,8 @@ def join(
     invited = JoinLink.parse(typed(lambda stdin: stdin.readline()) if link == "-" else link)
     folder = state_dir(state)
     node = background.find(folder)
-    with (
-        StateFolder(folder) if node is None else nullcontext()
-    ):  # fails before the invite is spent if it cannot be written
+    with StateFolder(folder) if node is None else nullcontext():
+        require_writable(folder)  # before the invite is spent
         mesh_id = _take_key(invited, folder)
     at_boot = _ask_the_owner(folder, at_boot=at_boot, allow_upgrades=allow_upgrades)
     if at_boot and _start_at_boot(folder):

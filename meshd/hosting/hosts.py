@@ -24,7 +24,6 @@ from meshd.errors import (
     LocalError,
     MeshdError,
     ModelNotFound,
-    StateError,
     UsageError,
     leaf_error,
 )
@@ -39,6 +38,7 @@ from meshd.links.scoped import scope_untrusted
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import find_model, nearest_model
 from meshd.models.store import ModelStore
+from meshd.saver import Saver
 from meshd.signals import Signal
 from meshd.vocabulary import MAX_MODELS, Advert, NodeId, NodeStatus, Offer
 
@@ -78,6 +78,7 @@ class ModelHosts:
         self._origins: dict[ModelHost, Origin] = {}
         self._kept = kept_models.read(config)
         self._asked_to_load = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
+        self.saver = Saver(log, "which models it serves")
         self._unsaved = trio.Event()
         self.changed.subscribe(lambda: self._unsaved.set())  # noqa: PLW0108 - the event is replaced
         for name in (*config.models, *self._kept) or (None,):
@@ -203,10 +204,7 @@ class ModelHosts:
         names = {name: here for name, here in served.items() if name and name not in self._config.models}
         if self._asked_to_load and names != self._kept:
             self._kept = names
-            try:
-                await trio.to_thread.run_sync(kept_models.write, self._config.state, names)
-            except StateError as error:
-                self._log.emit("store", level="warning", text=f"a restart will forget the models: {error.message}")
+            await self.saver.save(partial(kept_models.write, self._config.state, names))
 
     def find(self, name: str) -> ModelHost | None:
         """The host of the model that a typed name means."""

@@ -25,6 +25,7 @@ class BlockList:
         self._stamp: tuple[int, int] | None = None
         self._barred: frozenset[NodeId] = frozenset()
         self._last_error = ""
+        self._unwritten: frozenset[NodeId] = frozenset()
 
     def __contains__(self, node_id: object) -> bool:
         return node_id in self.current()
@@ -32,12 +33,12 @@ class BlockList:
     def current(self) -> frozenset[NodeId]:
         """Return the blocked ids from disk. If the file is unreadable, log it and return the last good list."""
         try:
-            return self.read()
+            return self.read() | self._unwritten
         except StateError as error:
             if error.message != self._last_error:
                 self._last_error = error.message
                 _log.warning("%s; the last good list stays in force", error.message)
-            return self._barred
+            return self._barred | self._unwritten
 
     def read(self) -> frozenset[NodeId]:
         """The barred ids. Raises StateError naming the file, and the line that is not a node id."""
@@ -55,14 +56,19 @@ class BlockList:
         return self._barred
 
     def add(self, node_id: NodeId) -> None:
-        """Bar a node. The other lines stay as they are. Raises StateError."""
-        if node_id in self.read():
-            return
+        """Bar a node at once. Only `write` makes that last."""
+        self._unwritten |= {node_id}
+
+    def write(self) -> None:
+        """Append the nodes that were added. The other lines stay as they are. Raises StateError."""
+        added = self._unwritten
         try:
-            before = user_text.read(self._path) if self._path.exists() else ""
-            write_whole(self._path, f"{before.rstrip()}\n{node_id}\n".lstrip().encode())
+            if lines := "".join(f"{node_id}\n" for node_id in sorted(added - self.read())):
+                before = user_text.read(self._path) if self._path.exists() else ""
+                write_whole(self._path, f"{before.rstrip()}\n{lines}".lstrip().encode())
         except OSError as error:
             raise StateError(f"block list {self._path} cannot be written: {error.strerror or error}") from error
+        self._unwritten -= added
 
 
 def _parse(path: Path, text: str) -> frozenset[NodeId]:

@@ -37,6 +37,12 @@ def naming_the_folder(folder: Path) -> Iterator[None]:
         ) from error
 
 
+def require_writable(folder: Path) -> None:
+    """Raise StateError unless a small file can be written in the folder now."""
+    with naming_the_folder(folder), tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        file.write(bytes(8192))
+
+
 def holder_of(folder: Path) -> str | None:
     """The pid of the process that holds a folder's lock. None if it is free or cannot be looked at. Makes nothing there."""
     try:

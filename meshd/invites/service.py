@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +22,7 @@ from meshd.identity.state_folder import naming_the_folder, write_whole
 from meshd.invites.messages import InviteSync
 from meshd.invites.table import InviteTable, SavedInvites
 from meshd.links.interface import Links, Message
+from meshd.saver import Saver
 from meshd.vocabulary import NodeId
 
 FILE: Final = "invites"
@@ -54,7 +57,7 @@ class InviteService:
         self.table = InviteTable(ring)
         self._peers = AntiEntropy(roster, links, self, now)
         self.spread, self.serve = self._peers.spread, self._peers.serve
-        self._saving = trio.Lock()
+        self.saver = Saver(log, "the invites")
         self._restore()
         self._saved_version, self._saved_at = self.table.version, now()
 
@@ -66,12 +69,13 @@ class InviteService:
             await self._peers.catch_up()
 
     async def save(self) -> None:
-        """Write the table. Raises StateError."""
-        async with self._saving:
-            self._saved_version, self._saved_at = self.table.version, self.now()
-            data = msgspec.json.encode(self.table.saved(self.now(), time.time()))
-            with naming_the_folder(self._path.parent):
-                await trio.to_thread.run_sync(write_whole, self._path, data)
+        """Write the table. Raises StateError, and then goes on trying."""
+        self._saved_version = self.table.version
+        self._saved_at = self.now()
+        data = msgspec.json.encode(self.table.saved(self.now(), time.time()))
+        all_ended = not self.table.open(self.now())
+        if error := await self.saver.save(partial(_write, self._path, data, all_ended=all_ended)):
+            raise error
 
     def version(self) -> int | None:
         return self.table.version if self.table else None
@@ -94,7 +98,16 @@ class InviteService:
     async def _save_if_due(self) -> None:
         aged = self.now() - self._saved_at >= SAVE_S and self.table.open(self._saved_at)
         if aged or self.table.version != self._saved_version:
-            try:
+            with suppress(StateError):  # the saver tells of it
                 await self.save()
-            except StateError as error:
-                self._log.emit("invite", level="warning", text=error.message)
+
+
+def _write(path: Path, data: bytes, *, all_ended: bool) -> None:
+    """Raises StateError. A full disk still lets a file go, and then no start brings a revoked invite back."""
+    with naming_the_folder(path.parent):
+        try:
+            write_whole(path, data)
+        except OSError:
+            if all_ended:
+                path.unlink(missing_ok=True)
+            raise

@@ -25,6 +25,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.node.leaving import forget_room, require_own_key
 from meshd.node.network import BLOCKED
+from meshd.saver import Saver
 from meshd.vocabulary import BARRED, NodeId, NodeStatus
 
 ASK_S: Final = 5.0
@@ -46,13 +47,25 @@ class DeviceOrder(Packed, frozen=True):
 
 
 class DeviceControl:
-    """``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room."""
+    """``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room.
+
+    ``barred`` is the block list that the node's links obey. With it a block holds before it is on the disk.
+    """
 
     def __init__(
-        self, roster: Roster, links: Links, node: ApiNode, *, config: Config, restart: Callable[[], None]
+        self,
+        roster: Roster,
+        links: Links,
+        node: ApiNode,
+        *,
+        config: Config,
+        restart: Callable[[], None],
+        barred: BlockList | None = None,
     ) -> None:
         self._roster, self._links, self._node, self._config, self._restart = roster, links, node, config, restart
         self.removed = False
+        self._barred = barred or BlockList(config.state / BLOCKED)
+        self.saver = Saver(node.events, "the block list")
 
     def routes(self) -> list[Route]:
         """Return the routes for the API's table."""
@@ -150,7 +163,8 @@ class DeviceControl:
                 self.removed = True
                 self._node.stop()
             case "block":
-                BlockList(state / BLOCKED).add(order.node)
+                self._barred.add(order.node)
+                await self.saver.save(self._barred.write)
         what = f"block {label(order.node)}" if order.action == "block" else order.action
         self._node.events.emit("order", text=f"to {what}, from {label(sender)}")
 

@@ -20,7 +20,7 @@ from meshd.api.guards import ApiKey, Right, key_refused
 from meshd.api.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.dtypes import file_format
-from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound
+from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound, StateError
 from meshd.gossip.addresses import advertised, advertised_http, in_vpns, interfaces, is_literal
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.identity import mesh_key
@@ -33,6 +33,7 @@ from meshd.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Welcome
 from meshd.invites.service import InviteService
 from meshd.node.listen import Sockets
 from meshd.node.status import ThisNode
+from meshd.signals import Signal
 from meshd.vocabulary import Endpoint
 
 DEFAULT_TTL_S: Final = 3600
@@ -64,6 +65,7 @@ class InviteApi:
         self._node, self._invites, self._table = node, invites, invites.table
         self._config, self._reload = config, reload
         self.restart, self.anew = trio.Event(), False
+        self.redeemed: Signal[[]] = Signal()  # a device gets the mesh key
         self._keyless = invites.table.ring is None  # for all of this run
         self._http, self._mesh = sockets.http, sockets.mesh
         self._wheel = b""
@@ -173,9 +175,13 @@ class InviteApi:
         read_json(request.body.strip() or b"{}")
         count = self._table.revoke(self._invites.now())
         unreached = await self._invites.spread()
-        await self._invites.save()
+        answer = {"revoked": count, "unreached": unreached}
+        try:
+            await self._invites.save()
+        except StateError:  # the revocation holds all the same
+            answer["notice"] = " ".join(self._invites.saver.warnings)
         self._node.events.emit("invite", text=f"{count} revoked")
-        return json_response({"revoked": count, "unreached": unreached})
+        return json_response(answer)
 
     async def _start_over(self, request: Request, _writer: Writer) -> Response:
         self.start_over(anew=read_json(request.body.strip() or b"{}").flag("anew"))
@@ -202,6 +208,7 @@ class InviteApi:
         # No await lies between the check and the end, and the end is on the disk before the key leaves.
         self._table.end(asked.digest, self._invites.now())
         await self._invites.save()
+        self.redeemed.emit()
         self._node.events.emit("invite", text=f"used by {request.client}")
         return json_response(msgspec.to_builtins(reply))
 

@@ -80,8 +80,8 @@ class Network:
         self._roster, self._log = roster, log
         self._config, self._identity, self._sockets = config, identity, sockets
         self._began = trio.current_time()
-        self._barred = BlockList(config.state / BLOCKED)
-        roster.barred = self._barred.current
+        self.barred = BlockList(config.state / BLOCKED)
+        roster.barred = self.barred.current
         self.ring, self.guards = ring, guards_of(config, ring)
         self.rekeyed: Signal[[]] = Signal()
         self.cloned = trio.Event()
@@ -95,7 +95,7 @@ class Network:
             on_hello=self._on_hello,
             addresses=self._addresses_of,
             on_lost=self._on_lost,
-            barred=self._barred,
+            barred=self.barred,
         )
         self.gossip = GossipService(
             roster,
@@ -129,7 +129,7 @@ class Network:
         await nursery.start(self.gossip.run)
         if self.ring is not None:
             nursery.start_soon(watch_key, self._config.mesh_key_path, self.ring, self._on_key, self._log)
-        nursery.start_soon(watch_bars, self.links, self._barred, self._log)
+        nursery.start_soon(watch_bars, self.links, self.barred, self._log)
         nursery.start_soon(keep_links, self.links, self._config.next, self._log)
 
     @property
