@@ -12,8 +12,8 @@ from typing import Final, Protocol
 import trio
 
 from meshd.directory import Member, Roster
-from meshd.errors import MeshdError
-from meshd.links.interface import Links, Message, Stream
+from meshd.errors import BadFrame, MeshdError
+from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus
 
 EXCHANGE_S: Final = 3.0
@@ -30,7 +30,9 @@ class Replicated(Protocol):
 
     def message(self) -> Message: ...
 
-    async def merge_untrusted(self, peer: NodeId, message: Message) -> None: ...
+    async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
+        """Take in a peer's table. If that peer cannot read `message`, return the table in a form that it can."""
+        ...
 
 
 @dataclass(slots=True)
@@ -68,9 +70,9 @@ class AntiEntropy:
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Take in a peer's table, and answer with ours."""
-        await self._table.merge_untrusted(peer, message)
+        translated = await self._table.merge_untrusted(peer, message)
         with trio.move_on_after(EXCHANGE_S):
-            await stream.send(self._table.message())
+            await stream.send(translated or self._table.message())
             await stream.end()
             return
         stream.cancel()
@@ -96,12 +98,18 @@ class AntiEntropy:
         try:
             link = await self._links.get(node)
             version = self._table.version() or 0
-            stream = await link.open(self._table.message())
-            try:
-                if (answer := await stream.receive()) is not None:
-                    await self._table.merge_untrusted(node, answer)
-                    peer.version, peer.retry_at, peer.pause_s = max(version, peer.version), 0.0, 1.0
-            finally:
-                stream.cancel()
+            if translated := await self._push_pull(link, node, self._table.message()):
+                await self._push_pull(link, node, translated)
         except MeshdError as error:  # the peer is away, or of a release without this table
             peer.older = error.message.startswith(_UNKNOWN)
+        else:
+            peer.version, peer.retry_at, peer.pause_s = max(version, peer.version), 0.0, 1.0
+
+    async def _push_pull(self, link: Link, node: NodeId, message: Message) -> Message | None:
+        stream = await link.open(message)
+        try:
+            if (answer := await stream.receive()) is None:
+                raise BadFrame("the peer answered without its table")
+            return await self._table.merge_untrusted(node, answer)
+        finally:
+            stream.cancel()

@@ -255,7 +255,8 @@ class Daemon:
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
-        self.room_list = ListService(*common, state=config.state, epoch=identity.epoch)
+        self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
+        self.invite_api.redeemed.subscribe(self.room_list.welcome)
         stock, fetcher = Stock(self.store), Fetcher(*common, self.store)
         follower = self.follower = ListFollower(
             roster,
@@ -284,8 +285,14 @@ class Daemon:
         )
         logs = LogApi(roster, self.network.links, config.state)
         self.devices = DeviceControl(
-            roster, self.network.links, self.node, config=config, restart=partial(self.invite_api.start_over, anew=True)
+            roster,
+            self.network.links,
+            self.node,
+            config=config,
+            restart=partial(self.invite_api.start_over, anew=True),
+            barred=self.network.barred,
         )
+        self._savers = self.room_list.saver, self.invites.saver, self.hosts.saver, self.devices.saver
 
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
@@ -331,6 +338,7 @@ class Daemon:
     def _use_keys(self) -> None:
         self.app.guards = self.network.guards.accepting(lambda: (*self.read_key.keys, *self.invite_api.keys()))
         self.invites.table.rekey(self.network.ring)
+        self.room_list.rekey(self.network.ring)
 
     def _reload(self) -> Config:
         """Read the settings for the next run. Raises LocalError."""
@@ -351,6 +359,8 @@ class Daemon:
         self.hosts.start()
         await nursery.start(self.follower.run)
         nursery.start_soon(self.room_list.run)
+        for saver in self._savers:
+            nursery.start_soon(saver.run)
         nursery.start_soon(self.residency.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)
         nursery.start_soon(self.read_key.run)

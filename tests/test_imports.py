@@ -38,7 +38,7 @@ PURE = [
         "invites.": "messages exchange link table",
         "vision.": "messages cache",
         "yielding.": "policy",
-        "room_list.": "messages table",
+        "room_list.": "messages table older_nodes",
         "client.": "entries answer",
         "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
         " text.worker.conversation"
@@ -93,8 +93,8 @@ ALLOWED = {
     "embeddings": {"links", "inference"} | SEAMS,
     "doctor": set(),
     "install": {"inference", "identity", "config"},
-    "invites": {"links", "identity", "anti_entropy"} | SEAMS,
-    "room_list": {"links", "models", "anti_entropy"} | SEAMS,
+    "invites": {"links", "identity", "anti_entropy", "saver"} | SEAMS,
+    "room_list": {"links", "models", "anti_entropy", "saver"} | SEAMS,
     "metrics": {"api", "chain", "embeddings", "gossip", "inference"},
     "sharing": {"links", "inference", "models"} | SEAMS,
     "vision": {"links", "inference", "models"} | SEAMS,

@@ -6,6 +6,7 @@ else pulls it, and no other node ever pulls it whole.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -22,7 +23,7 @@ from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.stock import Stock, describe
 from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import find_model, is_outranked, nearest_model
+from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
 from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
@@ -118,7 +119,8 @@ class ListEditor:
         elif here and self._config.room_models is False:
             self._hosts.load(known.given, Origin.HERE, exact=True)
         else:
-            self._list(known, ask=True, join=here)
+            self._list(known, join=here)
+            self._room.table.ask(known.name, wall_us())
         await self._publish()
 
     async def _add(self, given: str, digest: str, addition: Addition) -> None:
@@ -128,7 +130,9 @@ class ListEditor:
                 addition.model = found or await self._pull(given, addition)
                 if is_short_name(given):
                     await trio.to_thread.run_sync(note_typed, self._stock.store.root, addition.model.name, given)
-                self._list(addition.model, ask=addition.ask, join=True)
+                self._list(addition.model, join=True)
+                if addition.ask:
+                    self._room.table.ask(addition.model.name, wall_us(), run=True)
             if addition.model is None:
                 raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
             self.forget(addition)
@@ -138,10 +142,8 @@ class ListEditor:
         await self._publish()
         addition.done.set()
 
-    def _list(self, known: KnownModel, *, ask: bool, join: bool) -> None:
+    def _list(self, known: KnownModel, *, join: bool) -> None:
         self._room.put(known, Listing.LISTED)
-        if ask:
-            self._room.table.ask(known.name, wall_us())
         if join:
             self._follower.join(known.name)
 
@@ -229,35 +231,57 @@ class ListEditor:
         Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
         """
         await self._follower.look()
-        listed = {record.model.name: record.model for record in self._room.table.listed()}
-        # Devices keep their layers of a model that has left the list, even if none has all of it any more.
-        former = {
-            each.model.name: each.model for each in self._room.table.records() if each.listing is Listing.UNLISTED
-        }
-        known, own = former | self.known() if delete else listed, [host.name for host in self._hosts if host.name]
-        name = find_model(typed.partition(",")[0], [*known, *own, *self._additions])
-        if name is None:
-            raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{self._hint(typed, listed)}", param="model")
-        if name in self._additions:
-            self.forget(self._additions[name])
-        if name in known:
-            self._room.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
+        if delete:
+            await self._room.publish()  # a deletion names only the members that this node has heard from
+        known = self._removable(delete=delete)
+        candidates = [*known, *(host.name for host in self._hosts if host.name), *self._additions]
+        wanted = typed.partition(",")[0]
+        names: list[str] = []
+        hint = ""
+        if delete:
+            names = self._exact_names(wanted, known, candidates)
+            hint = deletion_hint(wanted[:200], candidates)
+        elif nearest := find_model(wanted, candidates):
+            names = [nearest]
+        if not names:
+            raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{hint or self._hint(typed)}", param="model")
+        for name in names:
+            if name in self._additions:
+                self.forget(self._additions[name])
+            if name in known:
+                self._room.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
             unreached = await self._room.publish()
-            if (host := next((host for host in self._hosts if host.name == name), None)) is not None:
-                await self._hosts.drop(host, "it has left the room's list")
-            if delete and name in known:
-                await self._follower.delete(known[name])
+            for name in names:
+                if (host := next((host for host in self._hosts if host.name == name), None)) is not None:
+                    await self._hosts.drop(host, "it has left the room's list")
+                if delete and (record := self._room.table.get(name)) and record.deleted and name in known:
+                    await self._follower.delete(known[name])
             await self._publish()
-        return name, unreached
+        return names[0], unreached
 
-    def _hint(self, typed: str, listed: dict[str, KnownModel]) -> str:
+    def _removable(self, *, delete: bool) -> dict[str, KnownModel]:
+        records = self._room.table.records()
+        if not delete:
+            return {each.model.name: each.model for each in records if each.listed}
+        # Devices keep their layers of a model that has left the list, even if none has all of it any more.
+        return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
+
+    def _exact_names(self, typed: str, known: Mapping[str, KnownModel], candidates: Sequence[str]) -> list[str]:
+        """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
+        deleted = [record.model.name for record in self._room.table.records() if record.deleted]
+        if (name := exact_model(typed, [*candidates, *deleted])) is not None:
+            return [name] if name in candidates else []
+        return names_of_digest(typed, {name: each.digest for name, each in known.items()})
+
+    def _hint(self, typed: str) -> str:
         for member, report in self._room.reports()[1:]:
             names = [offer.model for offer in member.advert.offers] + [
                 pull.name for pull in (report.pulls if report else ())
             ]
             if find_model(typed, names):
                 return f", but on that of {self._roster.directory.label(member.node_id)}: stop it there"
+        listed = [record.model.name for record in self._room.table.listed()]
         return nearest_model(typed[:200], listed) or f", which has {', '.join(listed) or 'no model'}"
 
     async def copy(self, source: str, destination: str) -> None:
@@ -271,7 +295,7 @@ class ListEditor:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
         if known.files and (kept := await trio.to_thread.run_sync(self._stock.store.prefer, name, known.files)):
             await trio.to_thread.run_sync(self._stock.store.remove, kept)
-        self._list(_under(name, known), ask=False, join=True)
+        self._list(_under(name, known), join=True)
         await self._publish()
 
 

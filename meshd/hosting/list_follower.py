@@ -7,7 +7,8 @@ that name's meaning in the whole room.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -41,7 +42,7 @@ from meshd.room_list.messages import (
     NodeReport,
     PullState,
 )
-from meshd.room_list.service import ListService
+from meshd.room_list.service import ListService, wall_us
 from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import MAX_MODELS, stored_name
 
@@ -79,7 +80,6 @@ class ListFollower:
         self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
         self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
         self._asked = {record.model.name: record.asked for record in room.table.records()}  # as last acted on
-        self._doomed: dict[str, KnownModel] = {}
         self._contexts_when_stopped: dict[str, int] = {}  # by digest, of the listed models that were unloaded here
         self._adopted: set[str] = set()  # each digest once, so that an unloaded one stays away
         hosts.meaning = room.table.meaning
@@ -102,6 +102,7 @@ class ListFollower:
         folders = {host: local.folder for host in self._hosts if (local := host.served.local) and local.folder}
         if await self._stock.refresh():
             self._notice_pulls()
+            self._delete_what_is_due()
             digests = self._stock.digests or {}
             for host, folder in folders.items():
                 files = digests.get(stored_name(host.name))
@@ -127,7 +128,7 @@ class ListFollower:
 
     def pulled(self) -> tuple[KnownModel, ...]:
         """The models that the store has whole, and is not about to delete."""
-        return tuple(known for known in self._stock.whole if known.name not in self._doomed)
+        return tuple(known for known in self._stock.whole if known.name not in self._room.own.deleting)
 
     def changing(self, name: str) -> bool:
         """Whether this node is about to serve other files under a name than it does now."""
@@ -171,18 +172,21 @@ class ListFollower:
 
     async def delete(self, known: KnownModel) -> None:
         """Take a name out of the store. Its files go with it, unless the list has another name for them. Raises LocalError."""
-        store = self._stock.store
+        store, own = self._stock.store, self._room.own
         try:
             if not self._stock.has(known.stored_name, known.files) or self._table.files(known.stored_name):
                 return
-            for record in self._table.listed():
-                if record.model.files == known.files:
-                    await trio.to_thread.run_sync(store.prefer, record.model.stored_name, known.files)
-            await trio.to_thread.run_sync(store.remove, known.stored_name)
-            self._log.emit("store", text=f"{known.stored_name} is deleted", model=known.name)
+            with suppress(ModelNotFound):  # a node that shares the store was first
+                for record in self._table.listed():
+                    if record.model.files == known.files:
+                        await trio.to_thread.run_sync(store.prefer, record.model.stored_name, known.files)
+            with suppress(ModelNotFound):
+                await trio.to_thread.run_sync(store.remove, known.stored_name, known.files)
+                self._log.emit("store", text=f"{known.stored_name} is deleted", model=known.name)
+            own.digests.pop(known.stored_name, None)  # so that it is a pull if it returns at once
             await self._stock.refresh()
         finally:
-            self._doomed.pop(known.name, None)
+            own.deleting = [name for name in own.deleting if name != known.name]
 
     def _expect_contexts(self) -> None:
         """Plan the pulled models on the nodes that would take them: this one, and those without models of their own."""
@@ -222,6 +226,7 @@ class ListFollower:
         """Tell the room of each name in use that a pull has given to other files."""
         before, now = self._room.own.digests, dict(self._stock.digests or {})
         self._room.own.digests = now
+        self._stamp_pulls(before, now)
         offered = {offer.digest for peer, _ in self._room.reports()[1:] for offer in peer.advert.offers}
         used = {host.name for host in self._hosts} | {record.model.name for record in self._table.listed()}
         for name in sorted(used):
@@ -233,6 +238,17 @@ class ListFollower:
             known = self._stock.described(name)
             if known is not None and known.digest not in offered:  # else this node took over its neighbours' model
                 self._room.put(known, Listing.LISTED if record and record.listed else Listing.UNLISTED)
+
+    def _stamp_pulls(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
+        """A deletion that does not know of a pull spares its files. What is fetched for the list is no pull."""
+        own = self._room.own
+        own.pulled = {name: stamp for name, stamp in own.pulled.items() if name in now}
+        for name, files in now.items():
+            if before.get(name) == files or self._stock.described(name) is None:
+                continue
+            record = self._table.files(name)
+            if record is None or record.model.files != files:
+                own.pulled[name] = self._table.note_pull(wall_us())
 
     # --- from the list to the store and the hosts ---------------------------------------------------------------------
 
@@ -297,17 +313,24 @@ class ListFollower:
         self._contexts_when_stopped = {d: tokens for d, tokens in self._contexts_when_stopped.items() if d in stopped}
         self._unfetched = {name: why for name, why in self._unfetched.items() if name in names}
         self._refused = {name: why for name, why in self._refused.items() if name in names}
-        for name, known in list(self._doomed.items()):
-            host = self._named(known.served_name)
-            if name in names or (host is not None and self._hosts.origin(host) is not Origin.LIST):
-                del self._doomed[name]
-            elif host is None:
-                self._begin(name, self.delete, known)
 
     def _on_deleted(self, known: KnownModel) -> None:
-        if self._config.follows_room or known.name in self._room.own.joined or self._named(known.served_name):
-            self._doomed[known.name] = known
+        own = self._room.own
+        takes_part = self._config.follows_room or known.name in own.joined or self._named(known.served_name)
+        if takes_part and known.name not in own.deleting:
+            own.deleting.append(known.name)
             self.report()
+
+    def _delete_what_is_due(self) -> None:
+        """A deletion waits until the model's host has closed. It is void if the name was changed or pulled meanwhile."""
+        for name in list(self._room.own.deleting):
+            record = self._table.get(name)
+            host = self._named(record.model.served_name) if record else None
+            served_as_own = host is not None and self._hosts.origin(host) is not Origin.LIST
+            if record is None or not record.deleted or not self._room.is_to_give_up(record) or served_as_own:
+                self._room.own.deleting.remove(name)
+            elif host is None:
+                self._begin(name, self.delete, record.model)
 
     def _drop_all_but(self, chosen: list[ListRecord]) -> None:
         """A model that is still listed keeps its place for as long as an answer runs through it."""
@@ -370,7 +393,8 @@ class ListFollower:
             if (current := self._table.files(name)) is None or current.model.files != known.files:
                 return
             former = self._stock.digests.get(name)
-            ours = former != record.replaces and any(each.files == former for each in self._stock.whole)
+            own_copy = former != current.replaces and any(each.files == former for each in self._stock.whole)
+            ours = own_copy or not self._room.is_to_give_up(current)
             kept = await trio.to_thread.run_sync(store.prefer, name, known.files)
             if kept is not None and ours:
                 text = f"this device's copy of {name} differs from the room's ({known.digest[:8]}), and stays as {kept}"
@@ -378,7 +402,8 @@ class ListFollower:
             if (host := self._named(known.served_name)) is not None and host.digest not in ("", known.digest):
                 await self._hosts.renew(host)
             if kept is not None and not ours:
-                await trio.to_thread.run_sync(store.remove, kept)
+                with suppress(ModelNotFound):  # a node that shares the store was first
+                    await trio.to_thread.run_sync(store.remove, kept, former)
         except MeshdError as error:
             reason = _nobody_has(known.name) if isinstance(error, ModelNotFound) else error.message
             self._unfetched[known.name] = self._unfetched.get(known.name, (trio.current_time(), ""))[0], reason

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from meshd.errors import UsageError
 from meshd.links.codec import Count, HexNodeId, Packed, Size
@@ -15,7 +15,11 @@ from meshd.vocabulary import MAX_LAYERS, is_model_name, stored_name
 MAX_LISTED: Final = 256
 MAX_RECORDS: Final = 512  # with those of models that have left the list
 MAX_PULLS: Final = 8  # of one node, running or failed
+MAX_MEMBERS: Final = 512  # that a list remembers; a deletion leaves out the others
+MAX_AUTHORS: Final = 64  # of the changes to one name that a record remembers
+MAX_RIVALS: Final = 7
 MAX_STAMP: Final = 1 << 62
+KEYLESS: Final = "keyless"  # in place of a key's id
 REASON_CHARS: Final = 400
 STOPPED: Final = "the model was unloaded there, and returns with the next `meshd run`"  # a trouble that a request mends
 INSTALLING: Final = "it is installing the model's engine"  # a trouble that passes
@@ -25,6 +29,12 @@ _Name = Annotated[str, Meta(min_length=1, max_length=200)]
 _Digest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 _Word = Annotated[str, Meta(max_length=32)]
 _Reason = Annotated[str, Meta(max_length=REASON_CHARS)]
+Members = Annotated[dict[_Word, Stamp], Meta(max_length=MAX_MEMBERS)]
+
+
+def member_id(author: str) -> str:
+    """The short form in which version vectors name an author."""
+    return author[:12]
 
 
 class KnownModel(Struct, frozen=True):
@@ -73,7 +83,10 @@ class Listing(IntEnum):
 
 
 class ListRecord(Struct, frozen=True):
-    """The last word on one name. Of two records the later ``stamp`` wins; ``asked`` and ``used`` only ever grow."""
+    """The last word on one name. ``asked``, ``used`` and ``ran`` only ever grow.
+
+    Older nodes know no field after ``used``.
+    """
 
     model: KnownModel
     listing: Listing
@@ -83,10 +96,32 @@ class ListRecord(Struct, frozen=True):
     replaces: _Digest = ""  # the files that the name meant before
     asked: Stamp = 0  # when the room was last told to serve it; 0: it was only pulled
     used: Stamp = 0  # roughly when it last had a request
+    ran: Stamp = 0  # when somebody last chose it, as by `meshd run`
+    room: _Word = ""  # the id of the mesh key that its author used; "" if that is not known
+    knew: Annotated[
+        dict[_Word, Stamp], Meta(max_length=MAX_AUTHORS)
+    ] = {}  # the stamp of each author's last change to it
+    members: Members = {}  # who is to give up the deleted or replaced files: `ListTable.members` at that time
+    rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RIVALS)] = ()  # made apart from it, and lost to it
+
+    def __post_init__(self) -> None:
+        if any(rival.rivals or rival.model.name != self.model.name for rival in self.rivals):
+            raise ValueError("a rival is one change to the same name")
 
     @property
     def listed(self) -> bool:
         return self.listing is Listing.LISTED
+
+    @property
+    def deleted(self) -> bool:
+        return self.listing is Listing.DELETED
+
+    @property
+    def orders(self) -> list[ListRecord]:
+        """The changes by which members give up files: the deletions of this model, or a replacement that has no rival."""
+        if self.deleted:
+            return [each for each in (self, *self.rivals) if each.model.files == self.model.files]
+        return [] if any(each.model.files == self.replaces for each in self.rivals) else [self]
 
 
 class PullState(Struct, frozen=True):
@@ -119,10 +154,16 @@ ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]
 
 
 class ListSync(Packed, frozen=True):
-    """All records of a node, and its report. The receiver answers with its own (push-pull)."""
+    """All records of a node, and its report. The receiver answers with its own (push-pull).
+
+    Older nodes read and write only ``records``, and send no ``members``. The others send their records as ``table``.
+    """
 
     KIND: ClassVar[str] = "list.sync"
 
     records: ListRecords
     epoch: Size
     report: NodeReport
+    table: ListRecords = ()
+    members: Members = field(default_factory=dict)
+    rekeyed: bool = False  # see `OwnPart`
