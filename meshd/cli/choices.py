@@ -75,7 +75,9 @@ def _broken_choice(resources: Resources, offer: ModelChoice) -> ModelChoice:
 def listed_choice(resources: Resources, row: ListedModel) -> ModelChoice:
     """A model of the catalog, in the format that its short name selects on this device."""
     gguf = resources.engines != {"torch"} or not row.checkpoint_mb
-    return choice(resources, row.name, row.size_mb(gguf=gguf), "llama" if gguf else "torch", row.note)
+    size_mb = row.size_mb(gguf=gguf)
+    offer = choice(resources, row.name, size_mb, "llama" if gguf else "torch", row.note)
+    return replace(offer, size_mb=size_mb + row.projector_mb)
 
 
 def choice(resources: Resources, name: str, mb: int, engine: str, note: str) -> ModelChoice:

@@ -15,6 +15,7 @@ from meshd.cli.common import Json, NodeUrl, StateDir, plain_table, show, state_d
 from meshd.cli.reach import foreign_urls
 from meshd.cli.run_model import Launch
 from meshd.errors import LocalError, UsageError
+from meshd.models.catalog import listed
 from meshd.models.search import MAX_CHARS, SearchHit, followed_by, in_catalog, on_device, on_hub
 
 
@@ -86,4 +87,6 @@ def _result(resources: Resources, hit: SearchHit) -> Result:
     if hit.size_mb is None:
         return Result(hit.name, hit.source, None, None, None, hit.capabilities)
     fit = choice(resources, hit.name, hit.size_mb, hit.engine, "")
-    return Result(hit.name, hit.source, fit.size_mb, fit.runs, fit.fits, hit.capabilities)
+    row = listed(hit.name) if hit.source == "catalog" else None
+    size_mb = hit.size_mb + (row.projector_mb if row else 0)
+    return Result(hit.name, hit.source, size_mb, fit.runs, fit.fits, hit.capabilities)

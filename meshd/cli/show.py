@@ -140,10 +140,13 @@ def _listed(typed: str, resources: Resources) -> ModelFacts | None:
     if row.checkpoint_mb and resources.engines == {"torch"} and not other and meant == typed:
         facts = ModelFacts(typed, row.repository, "catalog", row.checkpoint_mb, "BF16", context, can, engine="torch")
     else:
-        size_mb = row.size_mb(gguf=True) if other in ("", row.quantisation) else None
+        size_mb = row.gguf_mb if other in ("", row.quantisation) else None
         facts = ModelFacts(
             typed, hub_names(meant)[0], "catalog", size_mb, other or row.quantisation or "F16", context, can
         )
+    if facts.size_mb is not None:
+        fits = choice(resources, typed, facts.size_mb, facts.engine, "").fits
+        facts = replace(facts, size_mb=facts.size_mb + row.projector_mb, fits=fits)
     return replace(facts, tried=row.tried)
 
 

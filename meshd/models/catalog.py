@@ -25,7 +25,7 @@ class ListedModel:
     repository: str  # of the GGUF, unless the row has a `checkpoint_mb`
     gguf_mb: int
     capabilities: Sequence[str]  # in the words of Ollama's /api/show
-    projector_mb: int = 0  # of the file for pictures, which comes with the GGUF
+    projector_mb: int = 0  # it is downloaded with the GGUF, but the model runs without memory for it
     quantisation: str = ""  # none for an embedder's checkpoint, which always becomes a GGUF of 16 bits
     checkpoint_mb: int = 0  # the repository has 16-bit files for torch, and the GGUF is in REPOSITORY-GGUF
     published: bool = True  # false: there is no REPOSITORY-GGUF, so the GGUF is made of the checkpoint
@@ -46,10 +46,8 @@ class ListedModel:
         return self.title in name.lower() or listed(name) is self
 
     def size_mb(self, *, gguf: bool) -> int:
-        """The size of the GGUF with its projector, or of the checkpoint if that is wanted and listed."""
-        if self.checkpoint_mb and not gguf:
-            return self.checkpoint_mb
-        return self.gguf_mb + self.projector_mb
+        """The size of the GGUF, or of the checkpoint if that is wanted and listed."""
+        return self.gguf_mb if gguf else self.checkpoint_mb or self.gguf_mb
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
         """The names of the published GGUF, if there is one, and of one that meshd made."""

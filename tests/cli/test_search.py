@@ -155,3 +155,8 @@ def test_show_reads_the_files_on_this_device(meshd, tmp_path):
     ours = meshd("show", "mine", "--json")
     assert (theirs["source"], ours["source"], ours["digest"]) == ("Ollama", "this device", model.spec.digest)
     assert theirs["context_length"] == ours["context_length"] == model.spec.context
+
+
+def test_a_size_in_the_catalog_includes_the_projector(meshd, hub):
+    found = {row["name"]: row for row in meshd("search", "qwen2.5vl", "--json")}["qwen2.5vl:3b"]
+    assert found["size_mb"] == meshd("show", "qwen2.5vl:3b", "--json")["size_mb"] == pytest.approx(3.27e9 / 2**20, 0.01)

@@ -73,9 +73,8 @@ def test_every_name_of_the_catalog_means_its_own_row_and_finds_what_it_pulls():
         assert not row.draft or catalog.listed(row.draft).gguf_mb < row.gguf_mb / 3
 
 
-def test_the_size_of_a_model_that_sees_includes_its_projector():
+def test_every_model_that_sees_has_the_size_of_its_projector():
     assert all(bool(row.projector_mb) == ("vision" in row.capabilities) for row in CATALOG)
-    assert catalog.listed("qwen2.5vl:3b").size_mb(gguf=True) * 2**20 == pytest.approx(3.27e9, rel=0.01)
 
 
 @pytest.mark.parametrize("typed", ["glm-4.7-flash", "glm-4.7-flash:q4_k_m"])
