@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from typing import Annotated
 
@@ -10,6 +9,7 @@ import typer
 
 from meshd.cli.common import Json, StateDir, state_dir
 from meshd.identity.state_folder import naming_the_folder
+from meshd.system.deletion import size_of
 from meshd.vocabulary import MB
 
 
@@ -19,15 +19,13 @@ def cache(
     as_json: Json = False,
 ) -> None:
     """Show how much of people's conversations this device keeps on its disk (--cache-disk-mb), or erase it."""
-    from meshd.copies.disk import FOLDER
+    from meshd.copies import disk
 
-    folder, size_bytes = state_dir(state) / FOLDER, 0
+    folder = state_dir(state) / disk.FOLDER
     with naming_the_folder(folder):
-        for path in folder.iterdir() if folder.is_dir() else ():
-            with contextlib.suppress(FileNotFoundError):  # the node has just removed it
-                size_bytes += path.stat().st_size
-                if clear:
-                    path.unlink()
+        size_bytes = size_of(disk.own_files(folder))
+        if clear:
+            disk.erase(folder)
     size_mb = -(-size_bytes // MB)
     if as_json:
         typer.echo(json.dumps({"folder": str(folder), "size_mb": size_mb, "erased": clear}))

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import StateDir, state_dir
+from meshd.cli.common import StateDir, state_dir, warn
 from meshd.cli.restart import restart
 from meshd.config import Config
-from meshd.errors import LocalError, UsageError
+from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, RESTART_VARIABLE, InstallFailed
 from meshd.install.services.choice import choose
+from meshd.vocabulary import MB
 
 if TYPE_CHECKING:
     from meshd.install.engines import Added
@@ -95,10 +96,22 @@ def uninstall(state: StateDir = None) -> None:
         require_own()
         _refuse_a_service(state)
         background.stop(folder)
+        _delete_downloads(folder)
         removed = remove()
     typer.echo(f"removed {', '.join(map(str, removed))}")
     if folder.exists():
         typer.echo(f"models and keys stay; to delete them too: rm -r {shlex.quote(str(folder))}")
+
+
+def _delete_downloads(state: Path) -> None:
+    """Afterwards no command would list them. A store that cannot be changed does not stop the removal."""
+    try:
+        store = background.store(state)
+        if freed_bytes := sum(map(store.downloads.delete, store.downloads.all())):
+            typer.echo(f"deleted {-(-freed_bytes // MB)} MB of unfinished downloads")
+        store.sweep()
+    except MeshdError as error:
+        warn(f"unfinished downloads stay: {error.message}")
 
 
 def _refuse_a_service(state: Path | None) -> None:

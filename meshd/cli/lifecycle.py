@@ -149,7 +149,7 @@ def restart_own(folder: Path) -> None:
 
 
 def leave(state: StateDir = None) -> None:
-    """Leave the room: end this device's node, and forget the mesh key, the room's addresses and its models. Downloads stay."""
+    """Leave the room: end this device's node, and forget the room's key, addresses, list and conversations. Models stay."""
     from meshd.node.leaving import forget_room, require_own_key
 
     folder = state_dir(state)

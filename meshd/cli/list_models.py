@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import typer
 from rich.console import Group, RenderableType
@@ -18,6 +19,7 @@ from meshd.cli.model_state import Document
 from meshd.cli.ps import loaded_models, models_table
 from meshd.cli.pull import document_of, held_mb
 from meshd.cli.reach import foreign_urls, listed_in, reach
+from meshd.models.downloads import describe
 
 
 def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:
@@ -32,8 +34,11 @@ def list_models(
     url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
 ) -> None:
     """The models on this device and in the room."""
-    stored = background.store(state_dir(state), models_dir).models()
-    rows = {model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored}
+    store = background.store(state_dir(state), models_dir)
+    stored = store.models()
+    rows: dict[str, dict[str, Any]] = {
+        model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored
+    }
     for row in loaded_models(url, state):
         elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
         rows.setdefault(row["model"], elsewhere)["room"] = row["room"]
@@ -42,6 +47,12 @@ def list_models(
         row["room"] = (listed["state"] != "failed" and row.get("room")) or listed["state"]
         if gone := listed.get("gone"):
             row["gone"] = gone
+    for download in store.downloads.all():
+        name = download.name
+        row = rows.setdefault(
+            name, {"name": name, "digest": None, "dtype": None, "bytes": 0, "path": None, "room": None}
+        )
+        row.setdefault("downloads", []).append(download.document())
     show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
 
 
@@ -51,7 +62,7 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
             "name": row["name"],
             "digest": (row["digest"] or "")[:8],
             "quantisation": row.get("quantization") or row["dtype"],
-            "weights": row["path"] and _weights(row),
+            "weights": _weights(row) if row["path"] else row.get("downloads") and "unfinished",
             "room": row["room"],
         }
         for row in rows
@@ -59,6 +70,7 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
     if not cells:
         return "no models yet: `meshd run` offers some"
     notes = [Text(f"{row['name']}: {gone['text']}: {gone['remedy']}") for row in rows if (gone := row.get("gone"))]
+    notes += [Text(describe(download)) for row in rows for download in row.get("downloads", ())]
     return Group(models_table(cells, "name"), *notes)
 
 
@@ -69,7 +81,8 @@ def _weights(row: Document) -> str:
 
 def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
     """The models on this device."""
-    found = background.store(state_dir(state), models_dir).models()
+    store = background.store(state_dir(state), models_dir)
+    found = store.models()
     if as_json:
         typer.echo(json.dumps([document_of(model) for model in found], indent=2))
         return
@@ -86,3 +99,5 @@ def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json =
             model.spec.digest,
         )
     console.print(table if found else "no models yet: meshd pull smollm2-135m")
+    for download in store.downloads.all():
+        typer.echo(describe(download.document()))

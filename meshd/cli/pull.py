@@ -132,7 +132,8 @@ def fetch(
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
             if can_record(spec.dtype):
-                record(folder, progress=progress, draft=store.qspec_draft(spec.digest))
+                with store.qspec_draft(spec) as draft:
+                    record(folder, progress=progress, draft=draft)
 
         def try_out(folder: Path) -> None:
             facts = try_chat(folder)

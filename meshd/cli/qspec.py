@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Annotated
@@ -14,6 +14,7 @@ from meshd.cli import background
 from meshd.cli.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
 from meshd.errors import LocalError
 from meshd.inference.engines import engine_of
+from meshd.models import downloads
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model
@@ -37,8 +38,8 @@ def qspec(
         raise LocalError(
             f"the qspec cannot be recorded here: {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
         )
-    with bars() as progress:
-        path = record(stored.path, out, progress, draft=store.qspec_draft(stored.manifest.spec.digest))
+    with bars() as progress, store.qspec_draft(stored.manifest.spec) as draft:
+        path = record(stored.path, out, progress, draft=draft)
     found = QspecFile(path, stored.manifest.spec)
     document = {"model": stored.name, "digest": found.digest, "prompts": len(found.golden), "path": str(path)}
     typer.echo(json.dumps(document) if as_json else f"{stored.name}: {len(found.golden)} golden prompts in {path}")
@@ -72,7 +73,8 @@ def record(
                 progress("qspec", int(done) * size // (int(total) + 1), size)  # the head follows the last layer
         said = child.stderr.read().strip().splitlines()
     if draft is not None and child.returncode in (0, 1):  # finished, or refused as a retry would be
-        shutil.rmtree(draft.parent, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            downloads.discard(draft.parent)
     if child.returncode != 0:
         raise LocalError(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
     progress("qspec", size, size)

@@ -15,12 +15,14 @@ from meshd.cli.pull import held_mb
 from meshd.cli.reach import last_known_list, unlist
 from meshd.client import RequestFailed
 from meshd.dtypes import SAFETENSORS
-from meshd.errors import ModelNotFound, StateError, UsageError
+from meshd.errors import LocalError, ModelNotFound, StateError, UsageError
 from meshd.hosting.last_range import read_last_range
 from meshd.identity.state_folder import holder_of
 from meshd.models.manifest import as_dtype
 from meshd.models.names import ascii_name, exact_model
+from meshd.models.own_files import is_model_folder
 from meshd.models.store import ModelStore, StoredModel
+from meshd.system.full_disk import has_no_room
 from meshd.vocabulary import MB, stored_name
 
 
@@ -48,7 +50,7 @@ def remove(
         served_as = _names_in_room(meant, store, folder)
         if in_room or (asks and served_as and _agrees(meant, folder)):
             _remove_everywhere(meant, served_as, store, folder)
-        elif served_as and meant not in store.names() and "@" not in meant:
+        elif served_as and not store.exact_names(meant) and "@" not in meant:
             raise ModelNotFound(
                 f"this device has no files of {meant}: `meshd rm {meant} --room` deletes it on all devices"
             )
@@ -81,25 +83,42 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
     """The node goes first, because it would fetch a listed model again."""
     model = store.find(meant)
     size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
-    with own_node.ensure(state).client() as room:
+    downloads = store.downloads_of(meant)
+    is_here = bool(store.exact_names(meant))
+    with _node_to_delete(meant, store, state).client() as room:
         for name in served_as or [meant]:
             try:
                 unlist(room, name, delete=True)
             except RequestFailed as error:  # the room knows nothing of a damaged model that it never ran
-                if error.http_status != ModelNotFound.status or meant not in store.names():
+                if error.http_status != ModelNotFound.status or not is_here:
                     raise
-    if meant in store.names():
+    if store.exact_names(meant) == [meant]:
         store.remove(meant)
-    freed = _freed(size_bytes, weights_mb) if model and not model.path.exists() else "0 MB freed"
+    if model is None or is_model_folder(model.path):
+        size_bytes = weights_mb = 0
+    freed = _freed(size_bytes + sum(each.size_bytes for each in downloads if not each.running), weights_mb)
     typer.echo(f"removed {meant} from the room; on this device {freed}")
     if others := _neighbours(state):
         typer.echo(f"the other devices ({', '.join(others)}) delete it too, except any that was set up with --model")
+
+
+def _node_to_delete(meant: str, store: ModelStore, state: Path) -> background.RunningNode:
+    """This device's node. If the disk is too full for its first start, the model's files go first."""
+    try:
+        return own_node.ensure(state)
+    except LocalError:
+        if not (has_no_room(state) and store.exact_names(meant)):
+            raise
+    store.remove(meant)
+    return own_node.ensure(state)
 
 
 def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
     model = store.find(meant)
     server, weights_mb = (_server_of(model, state), held_mb(model)) if model else (None, 0)
     typer.echo(f"removed {meant}: {_freed(store.remove(meant), weights_mb)}")
+    if model is not None and model.path.exists() and model.manifest.spec.digest not in store.digests().values():
+        warn(f"{model.path} stays: it is a link, is in use, or has files that meshd did not make")
     everywhere = f"`meshd rm {meant} --room` removes it everywhere"
     if meant in map(stored_name, last_known_list(state)):
         warn(f"{meant} is still on the room's list, so the room goes on serving it: {everywhere}")

@@ -124,7 +124,8 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
                 raise LocalError(f"a node fetches a {sidecar} again only when it starts")
     discarded = any(QSPEC_FILE in entry.names for entry in restored)
     if discarded and can_record(manifest.spec.dtype) and stored.held() == (manifest.spec.whole,):
-        record(path, progress=progress, draft=store.qspec_draft(manifest.spec.digest))
+        with store.qspec_draft(manifest.spec) as draft:
+            record(path, progress=progress, draft=draft)
 
 
 def _repair_by_node(path: Path, found: repair_log.RepairEvent, state: Path) -> repair_log.RepairEvent | None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
+import re
 import secrets
 import shutil
 import struct
@@ -25,13 +26,16 @@ from typing import BinaryIO, Final
 
 from msgspec import Struct
 
+from meshd import system
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.links.codec import Position, pack, unpack_untrusted
+from meshd.system.deletion import delete_own, entries, is_real_file
 from meshd.vocabulary import LayerRange
 
 FOLDER: Final = "kv-cache"  # in the state folder
 _SUFFIX: Final = ".span"
+_NAME: Final = re.compile(r"[0-9a-f]{24}(\.span)?")
 _LENGTH: Final = struct.Struct("<I")
 _END: Final = struct.Struct("<I32s")
 _MOST_SPAN_BYTES: Final = 8 << 20  # of the description, which has the ids
@@ -75,11 +79,31 @@ class SpanFile:
         os.utime(self.path, (now, now))
 
 
+def own_files(folder: Path) -> list[Path]:
+    """The files that a `SpanWriter` has made. The folder may be a link to one that has other files too."""
+    paths = (folder / path.name for path in entries(folder.resolve()))
+    return list(filter(_is_own, paths))
+
+
+def _is_own(path: Path) -> bool:
+    """A file gets its suffix when it is whole. Before that only its mode tells it from others, where the system has modes."""
+    if not (_NAME.fullmatch(path.name) and is_real_file(path)):
+        return False
+    with contextlib.suppress(FileNotFoundError):
+        return path.suffix == _SUFFIX or system.is_private(path.stat().st_mode)
+    return False
+
+
+def erase(folder: Path) -> None:
+    """Delete all conversations. Raises OSError."""
+    delete_own(folder, own_files(folder))
+
+
 def scan(folder: Path) -> list[SpanFile]:
-    """The sound files of the folder. All others are removed."""
+    """The sound files of the cache. Its others are removed."""
     found: list[SpanFile] = []
     known: dict[bytes, bytes] = {}
-    for path in folder.iterdir() if folder.is_dir() else ():
+    for path in own_files(folder):
         try:
             found.append(file := open_untrusted(path))
         except (OSError, BadFrame):
@@ -151,7 +175,7 @@ def remove(paths: Iterable[Path]) -> None:
     """Remove files, as far as that can be done."""
     for path in paths:
         with contextlib.suppress(OSError):
-            path.unlink()
+            delete_own(path.parent, [path])
 
 
 def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:

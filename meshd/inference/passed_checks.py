@@ -11,11 +11,15 @@ import contextlib
 import functools
 import hashlib
 import platform
+import re
 import time
 from pathlib import Path
 from typing import Final
 
+from meshd.system.deletion import delete_own, size_of
+
 VALID_S: Final = 7 * 24 * 3600.0
+_NAME: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class PassedChecks:
@@ -33,9 +37,8 @@ class PassedChecks:
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
             self._path(check).touch()
-            for path in self._folder.iterdir():
-                if not _is_valid(path):
-                    path.unlink()
+            marks = [path for path in self._folder.iterdir() if _NAME.fullmatch(path.name) and not size_of([path])]
+            delete_own(self._folder, [path for path in marks if path.is_file() and not _is_valid(path)])
 
     def _path(self, check: tuple[object, ...]) -> Path:
         return self._folder / hashlib.sha256(ascii((platform.node(), _code(), check)).encode()).hexdigest()[:32]

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 import meshd
+from meshd.identity.state_folder import holder_of
 from meshd.install import bootstrap
 from meshd.install.services.systemd import SYSTEM_UNIT
 
@@ -67,10 +68,20 @@ def make(state: Path) -> Path:
     return place
 
 
+def drop_build(state: Path) -> None:
+    """Let the node and its commands run the installation's meshd again, if the overlay in use has one of its own."""
+    link = link_of(state)
+    if has_build(link) and _about(link):
+        link.unlink()
+        bootstrap.delete_others(link)
+
+
 def for_node(state: Path, *, adds_engines: bool) -> Path | None:
     """Return the overlay for a starting node. One that ``adds_engines`` gets one if the installation is read-only."""
     if is_entered():
         return None
+    if bootstrap.environments(link_of(state)).exists() and not link_of(state).exists() and holder_of(state) is None:
+        bootstrap.delete_others(link_of(state))  # `drop_build` cannot delete the one that it runs from
     read_only = sys.prefix != sys.base_prefix and not os.access(site.getsitepackages()[0], os.W_OK)
     if adds_engines and read_only and current(state) is None:
         bootstrap.switch(link_of(state), make(state))

@@ -42,10 +42,11 @@ from meshd.models.hub_tensors import HubGguf, open_hub_gguf
 from meshd.models.manifest import MANIFEST_FILE, SidecarRecord, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.writer import Quantizer
+from meshd.models.registry import second_name
 from meshd.models.repair import remember_source
 from meshd.models.sources import Source
 from meshd.models.spec import open_folder, read_spec
-from meshd.models.store import ModelStore, StoredModel, second_name
+from meshd.models.store import ModelStore, StoredModel
 from meshd.models.tokenizer_json import (
     SENTENCEPIECE_FILE,
     from_sentencepiece,
@@ -96,7 +97,7 @@ def assemble(
         _finish(source, folder, filled, report, record, projector=projector, draft_head=draft_head)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(PACKAGED_SOURCE):
-            return store.install(folder, source.name)
+            return store.install(folder, source.name, warn)
         digest = read_manifest(folder).spec.digest  # the former one cannot be pulled again, so keep it
         store.install(folder, second_name(source.name, digest))
         if kept := store.prefer(source.name, digest):
@@ -104,9 +105,14 @@ def assemble(
         return store.get(source.name)
 
 
+def download_key(source: Source) -> str:
+    """Names the download of a source in the store."""
+    return f"{source.place} {source.endpoint or ''}"
+
+
 def partial_folder(source: Source, store: ModelStore) -> Path:
     """Where the downloads of a source stay until its pull has succeeded."""
-    return store.partial(f"{source.place} {source.endpoint or ''}")
+    return store.partial(download_key(source))
 
 
 @dataclass(slots=True)

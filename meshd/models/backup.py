@@ -28,8 +28,8 @@ from meshd.models import repair_log
 from meshd.models.checkpoint import QSPEC_FILE, read_header
 from meshd.models.digest import verify_small_files
 from meshd.models.files import FileLock, disk_errors, file_sha256, unless_rotten
+from meshd.models.own_files import BACKUP_FILE, own_names
 
-BACKUP_FILE: Final = "meshd-backup.zip"
 _SMALL: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
 _TABLE_CAP_BYTES: Final = 4 << 20
@@ -158,7 +158,11 @@ def _open(folder: Path) -> _Backup | None:
         return None
     table, _, packed = rest.partition(b"\n")
     said = json.loads(table)
-    return _Backup(_Table(said["files"], said["sizes"]), zipfile.ZipFile(io.BytesIO(packed)))
+    # Earlier versions also backed up what the owner had put into the folder, and undid each change to it.
+    own = own_names(folder, [*said["files"], *said["sizes"]])
+    files = {name: sha256 for name, sha256 in said["files"].items() if name in own}
+    sizes = {name: size for name, size in said["sizes"].items() if name in own}
+    return _Backup(_Table(files, sizes), zipfile.ZipFile(io.BytesIO(packed)))
 
 
 def _wrong(folder: Path, backup: _Backup, lost_weights: bool) -> list[str]:
@@ -187,8 +191,12 @@ def _is_complete(folder: Path, backup: _Backup) -> bool:
 
 
 def _covered(folder: Path) -> list[str]:
-    files = (path for path in folder.iterdir() if path.is_file() and not path.name.startswith("."))
-    return sorted(path.name for path in files if path.suffix in (*_SMALL, ".safetensors"))
+    files = (
+        folder / name
+        for name in own_names(folder, (path.name for path in folder.iterdir()))
+        if not name.startswith(".")
+    )
+    return sorted(path.name for path in files if path.suffix in (*_SMALL, ".safetensors") and path.is_file())
 
 
 def _is_weights(name: str) -> bool:

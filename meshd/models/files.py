@@ -18,6 +18,7 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import StateError, StoreFull
+from meshd.system.full_disk import is_full
 
 ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
 
@@ -28,7 +29,7 @@ def disk_errors(root: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if is_full(error):
             raise StoreFull(f"the disk of {root} is full: 'meshd rm NAME' frees room") from error
         if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
             raise StateError(f"the model store {root} cannot be written: {error}") from error
@@ -76,14 +77,16 @@ class FileLock:
         self.path = path
 
     @contextlib.contextmanager
-    def held(self, timeout_s: float, waiting: Callable[[], None] | None = None) -> Iterator[None]:
+    def held(
+        self, timeout_s: float, waiting: Callable[[], None] | None = None, *, shared: bool = False
+    ) -> Iterator[None]:
         """Hold the lock. Calls ``waiting`` once if it is taken. Raises StateError after ``timeout_s``."""
         with disk_errors(self.path.parent):
             descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             deadline = time.monotonic() + timeout_s
             announced = False
-            while not system.try_lock(descriptor):
+            while not system.try_lock(descriptor, shared=shared):
                 if not announced and waiting is not None:
                     waiting()
                 announced = True
@@ -93,6 +96,26 @@ class FileLock:
             yield
         finally:
             os.close(descriptor)  # frees the lock with it
+
+    @contextlib.contextmanager
+    def if_free(self) -> Iterator[bool]:
+        """Hold the lock if nobody else does, and yield whether that is so. It outwaits a look by `is_held`."""
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self.held(_RETRY_S))
+            except StateError:
+                is_free = False
+            else:
+                is_free = True
+            yield is_free
+
+    def is_held(self) -> bool:
+        """Whether somebody holds it now. Makes no file."""
+        try:
+            with self.path.open("rb") as file:
+                return not system.try_lock(file.fileno())
+        except OSError:
+            return False
 
 
 # --- progress ---------------------------------------------------------------------------------------------------------

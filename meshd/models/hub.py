@@ -36,6 +36,7 @@ from meshd.models.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_ggu
 from meshd.models.manifest import TOKENIZER_FILES
 from meshd.models.names import nearest_model
 from meshd.models.other_stores import cached_file
+from meshd.models.own_files import note_fetched
 from meshd.models.proxies import settle_proxies, suspects
 from meshd.models.spec import refuse_unsafe
 from meshd.models.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
@@ -304,6 +305,7 @@ class HubRepository:
     def _fetch(self, remote: RemoteFile, report: _Total | None) -> Path:
         """Download and verify a file, resuming a partial one."""
         whole, part = self._whole(remote), self._part(remote)
+        note_fetched(self.partial / _key(remote), remote.name)
         if whole.is_file():
             return whole
         whole.parent.mkdir(parents=True, exist_ok=True)

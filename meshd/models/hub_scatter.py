@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import ModelRefused
+from meshd.models import downloads
 from meshd.models.checkpoint import encode_header
 from meshd.models.files import Progress
 from meshd.models.gguf.keep import stored_form
@@ -89,7 +89,7 @@ class ScatteredDownload:
             try:
                 self._repository.require_intact(remote, whole.hexdigest())
             except DamagedDownload:
-                shutil.rmtree(self.folder)
+                downloads.discard(self.folder)
                 raise
         hashes.pop("", None)
         return hashes

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from meshd import system
 from meshd.errors import ModelRefused
+from meshd.models import downloads
 from meshd.models.files import disk_errors
 from meshd.models.manifest import read_manifest
 from meshd.models.shard import WantedTensor
@@ -26,7 +27,8 @@ class IncomingSidecar:
             raise ModelRefused(f"{self.manifest.spec.name} has no {sidecar}")
         self._record, self._folder = record, folder
         self.sha256 = self._record.sha256
-        self._part = store.partial(f"{sidecar} {self.sha256}") / sidecar.file
+        self.key = f"{sidecar} {self.sha256}"  # of the download in the store
+        self._part = store.partial(self.key) / sidecar.file
 
     @property
     def lacking_bytes(self) -> int:
@@ -50,5 +52,5 @@ class IncomingSidecar:
                 raise ModelRefused(f"{name} came damaged: its SHA-256 is not the manifest's")
             system.flush(self._part)
             system.replace(self._part, self._folder / self._part.name)
-            self._part.parent.rmdir()
+            downloads.discard(self._part.parent)
         return True

@@ -10,9 +10,8 @@ ModelRefused, StoreFull, StateError, LocalError (network), UsageError.
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,8 +19,8 @@ from typing import Final
 
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models import backup, repair_log
-from meshd.models.assemble import PACKAGED_SOURCE, Record, assemble, partial_folder, prepare_small_files
+from meshd.models import backup, downloads, repair_log
+from meshd.models.assemble import PACKAGED_SOURCE, Record, assemble, download_key, partial_folder, prepare_small_files
 from meshd.models.catalog import is_short_name
 from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
 from meshd.models.digest import damaged_tensors, verify_small_files
@@ -39,7 +38,7 @@ from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import repair_from_source
-from meshd.models.shard import IncomingShard, companions_of
+from meshd.models.shard import IncomingShard, companions_of, shard_key
 from meshd.models.sources import Source, fingerprint, is_on_disk, recognise, to_quantize
 from meshd.models.store import ModelStore, StoredModel
 from meshd.models.variant import Variant
@@ -189,13 +188,14 @@ def _pull(
         if try_out is not None and readable and embedder_in(folder) is None:
             try_out(folder)
 
-    with store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: report("waiting", 0, 0)):
+    with _downloading(source, store, report):
         store.sweep()  # leftovers of crashed pulls may occupy needed space
         receipt = store.receipt(fingerprint(source)) if source.local and reuse else None
         held, source = (_imported(source, store, receipt), source) if source.local else _held(source, store)
         repository = _repository(source, store, warn) if source.kind == "hub" else None
         if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
             source = _with_tag(source, repository, store, warn)
+            store.downloads.add_name(download_key(source), source.name)
             held, source = _held(source, store)
         if held is not None and not _intact(held, layers, source.endpoint, report, warn):
             lacking, held = held, None
@@ -211,6 +211,7 @@ def _pull(
             held = held and kind(source, repository, store, report, warn).complete(held, layers, looks_for_new=looks)
         if held is None or variant is not None:
             source = replace(source, name=variant.name) if variant is not None and variant.name else source
+            store.downloads.add_name(download_key(source), source.name)
             held = assemble(
                 source,
                 held or repository,
@@ -229,8 +230,17 @@ def _pull(
         if receipt is not None:
             with disk_errors(store.root):
                 receipt.write_bytes(held.spec.digest.encode())
-        shutil.rmtree(partial_folder(source, store), ignore_errors=True)
+        with suppress(OSError):
+            downloads.discard(partial_folder(source, store))
         return held
+
+
+@contextmanager
+def _downloading(source: Source, store: ModelStore, report: Progress) -> Iterator[None]:
+    """Wait for other pulls of the source. Then what is downloaded is listed under its name, and nothing deletes it."""
+    lock = store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: report("waiting", 0, 0))
+    with lock, store.downloads.running(download_key(source), source.name):
+        yield
 
 
 def _obtainable(source: Source, store: ModelStore, warn: Callable[[str], None]) -> Source:
@@ -302,14 +312,15 @@ def _completed(
         return None
     try:
         manifest = read_capped(held.path / MANIFEST_FILE, JSON_CAP_BYTES)
-        shard = IncomingShard(store, held.manifest.spec.digest, manifest, companions_of(held))
-        if shard.wanted(wanted):
-            with store.new_folder() as scratch:
-                if mixture := with_mixture(source, repository).mixture:
-                    Quantizer(repository, mixture, scratch).complete(shard, wanted, report)
-                else:
-                    fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), report)
-            held = shard.install(held.name, wanted)
+        with store.downloads.running(shard_key(held.manifest.spec.digest), held.name):
+            shard = IncomingShard(store, held.manifest.spec.digest, manifest, companions_of(held))
+            if shard.wanted(wanted):
+                with store.new_folder() as scratch:
+                    if mixture := with_mixture(source, repository).mixture:
+                        Quantizer(repository, mixture, scratch).complete(shard, wanted, report)
+                    else:
+                        fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), report)
+                held = shard.install(held.name, wanted)
     except ModelRefused:  # a small file is damaged, or the hub has another model by now
         if layers is not None:
             raise

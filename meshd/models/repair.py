@@ -12,7 +12,6 @@ import sys
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
@@ -22,12 +21,11 @@ from meshd.models.gguf.reader import GgufTensor, open_gguf
 from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import find_places, read_places
 from meshd.models.manifest import Manifest
+from meshd.models.own_files import SOURCE_FILE
 from meshd.models.quantize.writer import Quantizer, with_mixture
 from meshd.models.shard import TensorRepair
 from meshd.models.sources import Source, recognise
 from meshd.models.store import ModelStore
-
-SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbours get: a path means nothing to them
 
 
 def remember_source(folder: Path, source: Source) -> None:

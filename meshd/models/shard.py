@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from meshd import system
 from meshd.errors import ModelRefused
-from meshd.models import backup
+from meshd.models import backup, downloads
 from meshd.models.checkpoint import (
     DTYPE_BYTES,
     INDEX_FILE,
@@ -67,13 +67,18 @@ class WantedTensor:
     have_bytes: int
 
 
+def shard_key(digest: str) -> str:
+    """Names the download in the store. Hold `PartialDownloads.running` of it while an `IncomingShard` receives."""
+    return f"digest {digest}"
+
+
 class IncomingShard:
     """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed."""
 
     def __init__(self, store: ModelStore, digest: str, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
         self.manifest = _checked_manifest(manifest_text, digest)
         self._store = store
-        self._folder = store.partial(f"digest {digest}")
+        self._folder = store.partial(shard_key(digest))
         self._anatomy = dissect(self.manifest.tensors, self.manifest.spec.num_layers, self.manifest.spec.tied)
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
@@ -275,7 +280,8 @@ class IncomingShard:
             with disk_errors(self._store.root):
                 self._note(0)
         else:
-            shutil.rmtree(self._folder, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                downloads.discard(self._folder)
 
 
 class TensorRepair:
@@ -358,7 +364,7 @@ def _form(name: str, manifest: Manifest) -> tuple[str, tuple[int, ...], int]:
 
 def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:
     """Replace a file. ``lasting`` flushes before the rename, which is too slow for frequent progress notes."""
-    draft = path.with_name(f"{path.name}.{os.getpid()}")
+    draft = path.with_name(f".{path.name}.{os.getpid()}")
     draft.write_bytes(content)
     if lasting:
         system.flush(draft)

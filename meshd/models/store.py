@@ -1,41 +1,40 @@
-"""The model store: folders of installed models and the registry that maps names to them.
+"""The model store: folders of installed models, and the names that mean them.
 
 Layout under the root (``<state-dir>/models``)::
 
-    registry.json      name -> folder
+    registry.json      name -> folder (`registry.py`)
     m-<digest>/        one installed model, with its backup (`backup.py`) and its repair log (`repair_log.py`)
     new-PID-*, old-PID-*  folders on their way in or out; a sweep removes what crashed processes left
     served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
-    partial/<hash>/    what a broken pull has so far
+    partial/<hash>/    what an unfinished download has so far (`downloads.py`)
     imported-<hash>    the digest that some local files gave (a cache)
     checked/           start-up checks that engines have passed (a cache: `inference/passed_checks.py`)
     *.lock             held while the registry changes, or while a source is pulled
 
 Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by
-a repair; removal unlinks them, so a worker's mapping stays valid. Blocking. Errors: ModelNotFound,
-ModelRefused, StoreFull, StateError.
+a repair; removal unlinks them, so a worker's mapping stays valid. The owner may keep files anywhere in the root, and they stay
+(`own_files.py`). Blocking. Errors: ModelNotFound, ModelRefused, StoreFull, StateError.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import os
+import re
 import shutil
-import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from meshd import system
 from meshd.dtypes import GGUF, SAFETENSORS
-from meshd.errors import MeshdError, ModelNotFound, ModelRefused, StateError, StoreFull
-from meshd.models import backup
+from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StateError, StoreFull
+from meshd.models import backup, own_files
+from meshd.models.carry_over import carry_over
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.downloads import PartialDownload, PartialDownloads
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
@@ -51,13 +50,15 @@ from meshd.models.names import (
     without_host,
 )
 from meshd.models.projector import with_projector
+from meshd.models.registry import Registry, second_name, set_aside
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
+from meshd.system.deletion import delete_own, entries, is_real_file, size_of
+from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
 
-SLICE_FILES: Final = (
-    "slice-*.gguf"  # copies of layers for llama.cpp: earlier versions kept them, now only a fallback makes any
-)
+SLICE_FILES: Final = "slice-*.gguf"  # see `own_files.SLICE_FILE`
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
+_MARKER: Final = re.compile(r"served-(\d+)-(m-[0-9a-f]{32})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,7 @@ class StoredModel:
 
     @property
     def disk_bytes(self) -> int:
-        return _disk_bytes(self.path)
+        return size_of(own_files.of_model(self.path.resolve()))
 
     @property
     def quantisation(self) -> str | None:
@@ -148,15 +149,13 @@ class LocalModel:
         return replace(self, spec=replace(self.spec, context=context))
 
 
-class _Removed(msgspec.Struct):
-    removed: list[str]
-
-
 class ModelStore:
     """Installed models under one root, shared by every process of this device."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
+        self.downloads = PartialDownloads(root)
+        self._registry = Registry(root)
 
     @classmethod
     def under(cls, state_dir: Path) -> ModelStore:
@@ -165,24 +164,24 @@ class ModelStore:
 
     def names(self) -> list[str]:
         """Every installed model's name, readable or not."""
-        return sorted(self._registry())
+        return sorted(self._registry.read())
 
     def digests(self) -> dict[str, str]:
         """The digest that each name means. Quick: it reads no manifest."""
-        return {name: folder.removeprefix("m-") for name, folder in self._registry().items()}
+        return {name: folder.removeprefix("m-") for name, folder in self._registry.read().items()}
 
     def folder_of(self, name: str) -> Path:
         """The folder of one of `names`, readable or not."""
-        return self.root / self._registry()[name]
+        return self.root / self._registry.read()[name]
 
     def models(self) -> list[StoredModel]:
         """Everything installed and readable, by name."""
-        return [model for name in sorted(self._registry()) if (model := self._read(name)) is not None]
+        return [model for name in sorted(self._registry.read()) if (model := self._read(name)) is not None]
 
     def name_of(self, given: str) -> str:
         """The stored name that a typed one means (see `find_model`), or ``given`` itself if it means none."""
         base, at, dtype = without_host(given).partition("@")
-        return f"{find_model(base, self._registry()) or base}{at}{dtype.lower()}"
+        return f"{find_model(base, self._registry.read()) or base}{at}{dtype.lower()}"
 
     def find(self, name: str) -> StoredModel | None:
         """The model of that name, ``@dtype`` allowed; None when there is none or the text is no model name.
@@ -209,9 +208,9 @@ class ModelStore:
         base, _, dtype = name.partition("@")
         if dtype and dtype.lower() not in SAFETENSORS:
             raise ModelNotFound(f"no model {name!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}")
-        if (meant := self.name_of(base)) in self._registry() and self._read(meant) is None:
+        if (meant := self.name_of(base)) in self._registry.read() and self._read(meant) is None:
             raise ModelNotFound(f"{meant} cannot be read from {self.root}: 'meshd verify {meant}' says why")
-        hint = nearest_model(base, self._registry()) or f": 'meshd pull {base}' fetches it"
+        hint = nearest_model(base, self._registry.read()) or f": 'meshd pull {base}' fetches it"
         raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
 
     def by_digest(self, digest: str) -> StoredModel | None:
@@ -229,45 +228,71 @@ class ModelStore:
         `second_name`, which is returned. Raises ModelNotFound."""
         name = stored_name(name)
         with self._changing():
-            model, registry = self.by_digest(digest), self._registry()
+            model, registry = self.by_digest(digest), self._registry.read()
             if model is None:
                 raise ModelNotFound(f"no model {digest} in {self.root}")
             if registry.get(name) == model.path.name:
                 return None
             registry.pop(second_name(name, model.manifest.spec.digest), None)
-            former = _set_aside(registry, name)
-            self._write_registry({**registry, name: model.path.name})
+            former = set_aside(registry, name)
+            self._registry.write({**registry, name: model.path.name})
         return former
 
     def exact_names(self, given: str) -> list[str]:
-        """The names that a deletion of ``given`` means: one (see `exact_model`), or all of a digest as `meshd list` shows it."""
-        registry = self._registry()
-        name = exact_model(given, [*registry, *self._removed_names()])
-        if name in registry:
-            return [name]
-        return names_of_digest(given, self.digests()) if name is None else []
+        """The names that a deletion of ``given`` means: one (see `exact_model`), or all of a digest as `meshd list` shows it.
+
+        An unfinished download has names too, and its id.
+        """
+        known = self._deletable_names()
+        name = exact_model(given, [*known, *self._registry.removed_names()])
+        if name is not None:
+            return [name] if name in known else []
+        return names_of_digest(given, self.digests())
 
     def remove(self, name: str, digest: str | None = None) -> int:
-        """Remove a model, even a damaged one, and return the bytes freed (0 if another name shares the files).
+        """Remove a model, even a damaged one, and its abandoned downloads. It works on a full disk. Returns the bytes freed,
+        which are none if another name shares the files.
 
         ``name`` is as in `exact_names`. With ``digest`` (as in `digests`), only that very name goes, and only while it means that
-        model. Raises ModelNotFound, also when it is repeated, and for a variant (``@dtype``), which has no files.
+        model. Raises ModelNotFound, also when it is repeated, and for a variant (``@dtype``), which has no files. Raises Conflict
+        if all there is of the model is a download that runs.
         """
         with self._changing():
-            registry = self._registry()
+            registry = self._registry.read()
             names = self.exact_names(name)
             means_another = digest is not None and registry.get(name) != f"m-{digest}"
             if not names or means_another:
                 raise self.not_found(name)
-            folder = self.root / registry[names[0]]
-            for each in names:
-                del registry[each]
-            self._write_registry(registry, removed=names)
-            if folder.name in registry.values():
-                return 0
-            freed = _disk_bytes(folder)
-            self._discard(folder)
-        return freed
+            freed_bytes = sum(self.downloads.delete(download) for each in names for download in self.downloads_of(each))
+            if not (freed_bytes or names[0] in registry):
+                raise Conflict(f"{names[0]} is being downloaded: stop that first")
+            return freed_bytes + self._unregister(names, registry)
+
+    def downloads_of(self, name: str) -> list[PartialDownload]:
+        """The unfinished downloads of one of `exact_names`."""
+        return [download for download in self.downloads.all() if name in (*download.names, download.id)]
+
+    def _deletable_names(self) -> set[str]:
+        return {*self.names(), *(name for download in self.downloads.all() for name in (*download.names, download.id))}
+
+    def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
+        staying = {name: folder for name, folder in registry.items() if name not in names}
+        others = self._deletable_names() - set(names)
+        ambiguous = [name for name in names if spellings_of(name, others)]
+        if staying == registry and not ambiguous:
+            return 0
+        unnamed = set(registry.values()) - set(staying.values())
+        files = [path for folder in unnamed for path in own_files.of_model(self.root / folder)]
+        freed_bytes = size_of(files)
+        try:
+            self._registry.write(staying, ambiguous)
+        except OSError as error:
+            if not is_full(error):
+                raise
+            self._discard(files)  # a crash now leaves the name of a damaged model, which can be removed again
+            self._registry.write(staying, ambiguous, even_if_full=True)
+        self._discard(files)
+        return freed_bytes
 
     def not_found(self, name: str) -> ModelNotFound:
         """The error for a deletion that means nothing here."""
@@ -276,7 +301,7 @@ class ModelStore:
         if variant and base in names:
             hint = f": {base} has the files of every dtype"
         else:
-            hint = deletion_hint(base, names) or ": see `meshd list`"
+            hint = deletion_hint(base, [*names, *(each.name for each in self.downloads.all())]) or ": see `meshd list`"
         return ModelNotFound(f"no model {name[:200]!r} in {self.root}{hint}")
 
     @contextlib.contextmanager
@@ -284,35 +309,39 @@ class ModelStore:
         """An empty folder to build a model in; gone afterwards unless `install` took it. A full disk is StoreFull."""
         self._make_root()
         self.require_room(needed_bytes)
-        folder = Path(tempfile.mkdtemp(prefix=f"new-{os.getpid()}-", dir=self.root))
-        try:
-            with disk_errors(self.root):
+        with disk_errors(self.root):
+            folder = own_files.make_temporary(self.root, "new")
+            try:
                 yield folder
-        finally:
-            shutil.rmtree(folder, ignore_errors=True)
+            finally:
+                shutil.rmtree(folder, ignore_errors=True)
 
-    def install(self, folder: Path, name: str) -> StoredModel:
-        """Install a finished folder (with its manifest) as ``name``: flush, then rename atomically."""
+    def install(self, folder: Path, name: str, warn: Callable[[str], None] = lambda _text: None) -> StoredModel:
+        """Install a finished folder (with its manifest) as ``name``: flush, then rename atomically.
+
+        If the store has that digest already, the folder replaces the old one, and gets what only that had (`carry_over`).
+        """
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
-        manifest = read_manifest(folder)
-        target = self.root / f"m-{manifest.spec.digest}"
-        _keep_qspec(target, folder)
+        target = self.root / f"m-{read_manifest(folder).spec.digest}"
+        sharing = [each for each, its in self._registry.read().items() if its == target.name]
+        for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
+            warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
         backup.back_up(folder)
         for entry in (*folder.iterdir(), folder):
             system.flush(entry)
         with self._changing():
-            registry = self._registry()
+            registry = self._registry.read()
             former = registry.get(name)
-            if target.exists():
+            if os.path.lexists(target):
                 self._replace(target, folder)
             else:
                 folder.rename(target)
             system.flush(self.root)
             registry[name] = target.name
-            self._write_registry(registry)
+            self._registry.write(registry)
             if former is not None and former not in {*registry.values(), *self._served()}:
-                self._discard(self.root / former)
+                self._discard(own_files.of_model(self.root / former))
         return self.get(name)
 
     def retain(self, folder: Path) -> None:
@@ -333,33 +362,31 @@ class ModelStore:
         """The folders that running processes retain. Removes the markers of those that have ended."""
         found = set()
         for marker in self.root.glob("served-*-m-*"):
-            _, owner, folder = marker.name.split("-", 2)
-            if owner.isdigit() and system.is_running(int(owner)):
-                found.add(folder)
-            else:
-                marker.unlink(missing_ok=True)
+            named = _MARKER.fullmatch(marker.name)
+            if named and system.is_running(int(named[1])):
+                found.add(named[2])
+            elif named and not size_of([marker]):
+                delete_own(self.root, [marker])
         return found
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
-        """Add a newly recorded qspec to an installed model, by atomic rename."""
+        """Move a qspec from a `new_folder` into an installed model, by atomic rename."""
         with disk_errors(self.root), backup.changing(model.path):
-            draft = model.path / f".{QSPEC_FILE}.{os.getpid()}"
-            shutil.copyfile(qspec, draft)
-            system.flush(draft)
-            system.replace(draft, model.qspec)
+            system.flush(qspec)
+            system.replace(qspec, model.qspec)
             system.flush(model.path)
 
-    def qspec_draft(self, digest: str) -> Path:
-        """The path of this digest's qspec during recording; stable across interruptions."""
-        return self.partial(f"recording {digest}") / QSPEC_FILE
+    @contextlib.contextmanager
+    def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
+        """The path of a model's qspec while it is recorded; stable across interruptions."""
+        key = f"recording {spec.digest}"
+        with self.downloads.running(key, spec.name):
+            yield self.partial(key) / QSPEC_FILE
 
-    def partial(self, source: str) -> Path:
-        """The folder for partial downloads of ``source``; stable across interruptions."""
+    def partial(self, key: str) -> Path:
+        """The folder of a download (see `PartialDownloads`); stable across interruptions."""
         self._make_root()
-        folder = self.root / "partial" / hashlib.sha256(source.encode()).hexdigest()[:24]
-        with disk_errors(self.root):
-            folder.mkdir(parents=True, exist_ok=True)
-        return folder
+        return self.downloads.folder(key)
 
     def receipt(self, fingerprint: str) -> Path:
         """The file for the digest that local files with this fingerprint gave."""
@@ -386,28 +413,42 @@ class ModelStore:
         if not self.root.is_dir():
             return
         with self._changing():
-            written = self._written_registry()
+            written = self._registry.written()
             used = {*written.values(), *self._served()} if written is not None else None
-            for entry in list(self.root.iterdir()):
-                if entry.name.startswith("old-"):
-                    self._put_back(entry, used)
-                if entry.is_dir() and _is_left_over(entry.name, used):
-                    shutil.rmtree(entry, ignore_errors=True)
-                elif entry.name.startswith("m-"):
-                    remove_slices(entry)
+            for entry in sorted(self.root.iterdir(), reverse=True):  # old-* first, which may bring a model back
+                self._sweep(entry, used)
+            self._discard([self._registry.draft])
+            self.downloads.sweep()
+
+    def _sweep(self, entry: Path, used: set[str] | None) -> None:
+        """``used``: the registered folders. If None, all models are kept, as any may be in use."""
+        if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
+            self._put_back(entry, used)  # its maker held the lock, so it has ended, even if its PID is in use
+        elif own_files.is_abandoned(entry):
+            self._discard(own_files.of_temporary(entry))
+        elif own_files.is_model_folder(entry):
+            remove_slices(entry)
+            if used is not None and entry.name not in used:
+                self._discard(own_files.of_model(entry))
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
-        """Restore a model that was moved away but never replaced. The lock excludes concurrent moves."""
-        try:
-            folder = self.root / f"m-{read_manifest(away / 'model').spec.digest}"
-        except (ModelRefused, OSError):
-            return
-        if (used is None or folder.name in used) and not folder.exists():
-            (away / "model").rename(folder)
-            system.flush(self.root)
+        """Finish or undo a `_replace` that was cut short."""
+        for former in entries(away):
+            folder = self.root / former.name
+            with contextlib.suppress(ModelRefused, OSError):  # earlier versions called it "model"
+                folder = self.root / f"m-{read_manifest(former).spec.digest}"
+            if not own_files.MODEL_FOLDER.fullmatch(folder.name):
+                continue
+            if os.path.lexists(folder):
+                self._dissolve(former, folder)
+            else:
+                former.rename(folder)
+                system.flush(self.root)
+                self._sweep(folder, used)
+        self._discard([away])
 
     def _read(self, name: str) -> StoredModel | None:
-        folder = self._registry().get(name)
+        folder = self._registry.read().get(name)
         if folder is None:
             return None
         path = self.root / folder
@@ -419,70 +460,29 @@ class ModelStore:
             return None
         return StoredModel(name, path, replace(with_projector(manifest), name=name), manifest)
 
-    def _registry(self) -> dict[str, str]:
-        """``name -> folder``. Only folders that this store created are accepted."""
-        written = self._written_registry()
-        return self._rebuilt() if written is None else written
+    def _discard(self, files: list[Path]) -> None:
+        """Windows refuses while a worker has a file open. Then the manifest stays, and a later `sweep` deletes the rest."""
+        with contextlib.suppress(PermissionError):
+            delete_own(self.root, files)
 
-    def _written_registry(self) -> dict[str, str] | None:
-        """The registry as its file has it; None when that is lost or damaged."""
+    def _replace(self, folder: Path, successor: Path) -> None:
+        former = own_files.make_temporary(self.root, "old") / folder.name
+        folder.rename(former)
         try:
-            document = json.loads((self.root / "registry.json").read_bytes())
-        except (FileNotFoundError, ValueError):
-            return None
-        except OSError as error:
-            raise StateError(f"the model registry {self.root / 'registry.json'} cannot be read: {error}") from error
-        entries = document.get("models") if isinstance(document, dict) else None
-        if not isinstance(entries, dict) or document.get("sha256", _checksum(entries)) != _checksum(entries):
-            return None
-        return {name: folder for name, folder in entries.items() if _is_entry(name, folder)}
+            successor.rename(folder)
+        except OSError:
+            former.rename(folder)
+            raise
+        system.flush(self.root)  # before the old files go: a power cut leaves one of the two
+        self._dissolve(former, folder)
 
-    def _rebuilt(self) -> dict[str, str]:
-        """The registry from the manifests, when its file is lost or damaged."""
-        found: dict[str, str] = {}
-        for manifest_file in sorted(self.root.glob(f"m-*/{MANIFEST_FILE}")):
-            with contextlib.suppress(ModelRefused, OSError):
-                name = read_manifest(manifest_file.parent).spec.name
-                if _is_entry(name, manifest_file.parent.name):
-                    _set_aside(found, name)
-                    found[name] = manifest_file.parent.name
-        return found
-
-    def _removed_names(self) -> list[str]:
-        """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
-        try:
-            return msgspec.json.decode((self.root / "registry.json").read_bytes(), type=_Removed).removed
-        except (OSError, msgspec.DecodeError, UnicodeError):
-            return []
-
-    def _write_registry(self, registry: dict[str, str], removed: Iterable[str] = ()) -> None:
-        gone = {*self._removed_names(), *removed} - set(registry)
-        ambiguous = sorted(name for name in gone if spellings_of(name, registry))
-        draft = self.root / f"registry.json.{os.getpid()}"
-        with disk_errors(self.root):
-            document = {"format": 1, "models": registry, "sha256": _checksum(registry), "removed": ambiguous}
-            draft.write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
-            system.flush(draft)
-            system.replace(draft, self.root / "registry.json")
-            system.flush(self.root)
-
-    def _discard(self, folder: Path) -> None:
-        """Rename the folder away, then delete it. Windows refuses while a worker has it open; a later `sweep` deletes it."""
-        if folder.is_dir():
-            with contextlib.suppress(PermissionError):
-                self._replace(folder, None)
-
-    def _replace(self, folder: Path, successor: Path | None) -> None:
-        away = Path(tempfile.mkdtemp(prefix=f"old-{os.getpid()}-", dir=self.root))
-        folder.rename(away / "model")
-        if successor is not None:
-            try:
-                successor.rename(folder)
-            except OSError:
-                (away / "model").rename(folder)
-                raise
-            system.flush(self.root)  # before the old files go: a power cut leaves one of the two
-        shutil.rmtree(away, ignore_errors=True)
+    def _dissolve(self, former: Path, folder: Path) -> None:
+        """Delete a replaced model. What the owner had put beside it goes back to its place in ``folder``."""
+        own = own_files.of_model(former)
+        for path in entries(former):
+            if path not in own and not os.path.lexists(folder / path.name):
+                path.rename(folder / path.name)
+        self._discard([*own, former.parent])
 
     @contextlib.contextmanager
     def _changing(self) -> Iterator[None]:
@@ -500,57 +500,9 @@ class ModelStore:
 
 
 def remove_slices(folder: Path) -> None:
-    """Remove a model's `SLICE_FILES`, except those that a process has locked."""
+    """Remove a model's slices (`own_files.SLICE_FILE`), except those that a process has locked."""
     for path in folder.glob(SLICE_FILES):
-        with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
-            if system.try_lock(file.fileno()):
-                path.unlink()
-
-
-def second_name(name: str, digest: str) -> str:
-    """The name of a model whose own name belongs to another digest here."""
-    return f"{name[:180]}-{digest[:8]}"
-
-
-def _checksum(registry: dict[str, str]) -> str:
-    """Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none."""
-    return hashlib.sha256(json.dumps(registry, sort_keys=True).encode()).hexdigest()
-
-
-def _set_aside(registry: dict[str, str], name: str) -> str | None:
-    """Move an entry, if there is one, to its second name, and return that."""
-    folder = registry.pop(name, None)
-    if folder is None:
-        return None
-    second = second_name(name, folder.removeprefix("m-"))
-    registry[second] = folder
-    return second
-
-
-def _keep_qspec(old: Path, new: Path) -> None:
-    """Carry the old copy's qspec over; it is still valid because the digest is the same."""
-    if (old / QSPEC_FILE).is_file() and not (new / QSPEC_FILE).exists() and not backup.differs(old, [QSPEC_FILE]):
-        shutil.copyfile(old / QSPEC_FILE, new / QSPEC_FILE)
-
-
-def _disk_bytes(folder: Path) -> int:
-    if not folder.is_dir():
-        return 0
-    return sum(entry.stat().st_size for entry in folder.iterdir() if entry.is_file())
-
-
-def _is_entry(name: Any, folder: Any) -> bool:
-    if not isinstance(name, str) or not isinstance(folder, str) or not is_model_name(name):
-        return False
-    return folder.startswith("m-") and folder[2:].isalnum() and folder.isascii()
-
-
-def _is_left_over(name: str, used: set[str] | None) -> bool:
-    """True for a leftover folder. ``used``: the registered folders. If None, all models are kept, as any may be in use."""
-    kind, _, rest = name.partition("-")
-    if kind == "m":
-        return used is not None and name not in used
-    owner = rest.partition("-")[0]
-    if kind == "old":
-        return owner.isdigit()  # unused while the registry lock is held, even if the PID was reused
-    return kind == "new" and owner.isdigit() and not system.is_running(int(owner))
+        if own_files.SLICE_FILE.fullmatch(path.name) and is_real_file(path):
+            with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
+                if system.try_lock(file.fileno()):
+                    delete_own(folder, [path])

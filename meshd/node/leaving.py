@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshd.copies import disk
 from meshd.errors import LocalError
 from meshd.identity.state_folder import naming_the_folder
+from meshd.install import overlay
 from meshd.invites.service import FILE as INVITES
 from meshd.room_list.service import FILE as ROOM_MODELS
 from meshd.upgrade import consent
@@ -18,7 +20,10 @@ def require_own_key(state: Path, key: Path) -> None:
 
 
 def forget_room(state: Path, key: Path) -> None:
-    """Delete the mesh key, the room's addresses, invites and list, and the consent to its upgrades. Raises StateError."""
+    """Delete the mesh key, the room's addresses, invites, list and conversations, and the consent to its upgrades. A build that
+    the room has sent is used no more. Raises StateError."""
     with naming_the_folder(state):
         for path in (key, *(state / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, consent.FILE))):
             path.unlink(missing_ok=True)
+        disk.erase(state / disk.FOLDER)
+        overlay.drop_build(state)

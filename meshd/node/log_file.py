@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import shutil
 import sys
 from pathlib import Path
 from typing import Annotated, ClassVar, Final
@@ -33,7 +34,10 @@ MAX_LINES: Final = 10_000
 
 
 class LogCopy(logging.Handler):
-    """Appends records and events to the file, unless the output goes there anyway. A full disk loses lines."""
+    """Appends records and events to the file, unless the output goes there anyway. Either way it rotates the file.
+
+    A full disk loses lines.
+    """
 
     def __init__(self, state: Path) -> None:
         super().__init__()
@@ -49,14 +53,23 @@ class LogCopy(logging.Handler):
         self.write(timed_line(event))
 
     def write(self, line: str) -> None:
-        if self._is_output:
-            return
         with contextlib.suppress(OSError):
-            with self._path.open("ab") as file:
-                file.write(f"{line}\n".encode(errors="replace"))
-                full = file.tell() > LOG_BYTES
-            if full:
-                self._path.replace(self._path.with_suffix(".log.1"))
+            if not self._is_output:
+                with self._path.open("ab") as file:
+                    file.write(f"{line}\n".encode(errors="replace"))
+        with contextlib.suppress(OSError):
+            if self._path.stat().st_size > LOG_BYTES:
+                self._rotate()
+
+    def _rotate(self) -> None:
+        """Copy and truncate. A renamed file would stay the output of the node and its children."""
+        former = self._path.with_suffix(".log.1")
+        with contextlib.suppress(OSError):  # without room for the copy, the old lines are lost
+            former.unlink(missing_ok=True)
+            shutil.copyfile(self._path, former)
+        os.truncate(self._path, 0)
+        if self._is_output:
+            os.lseek(sys.stderr.fileno(), 0, os.SEEK_END)  # on Windows, an inherited file does not append by itself
 
 
 class AskLog(Packed, frozen=True):

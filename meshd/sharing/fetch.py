@@ -12,7 +12,8 @@ Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+import contextlib
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -25,18 +26,18 @@ from meshd.errors import BadFrame, LinkLost, LocalError, MeshdError, ModelNotFou
 from meshd.eventlog import EventLog
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
-from meshd.models.files import disk_errors
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
-from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of
+from meshd.models.registry import second_name
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, shard_key
 from meshd.models.sidecars import Sidecar
 from meshd.models.spec import dissect
-from meshd.models.store import LocalModel, ModelStore, StoredModel, second_name
+from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.sharing.messages import FilePiece, FileRequest, ManifestRequest, ShareOffer
 from meshd.sharing.transfer import PeerSource, Transfer, stalled
-from meshd.vocabulary import LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
 
 NEIGHBOURS: Final = 4  # asked at once
 OFFER_S: Final = 10.0
@@ -74,19 +75,22 @@ class Fetcher:
                     return computed
             stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
             if stored is None:
-                shard, found = await self._begin(digest, await self._proven(digest, offers))
-                stored = await self._install(shard, found, digest, None)
+                found = await self._proven(digest, offers)
+                async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                    shard, chosen = await self._begin(digest, found)
+                    stored = await self._install(shard, chosen, digest, None)
             return LocalModel.stored(stored)
 
     async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
         """Fetch everything that ``layers`` need into the store. ``progress`` receives 0..1."""
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest, layers))
-            shard, chosen = await self._begin(digest, found)
-            wanted = await trio.to_thread.run_sync(shard.wanted, layers)
-            await trio.to_thread.run_sync(shard.require_room, layers)
-            await self._transfer(shard, wanted, found, progress)
-            return await self._install(shard, chosen, digest, layers)
+            async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                shard, chosen = await self._begin(digest, found)
+                wanted = await trio.to_thread.run_sync(shard.wanted, layers)
+                await trio.to_thread.run_sync(shard.require_room, layers)
+                await self._transfer(shard, wanted, found, progress)
+                return await self._install(shard, chosen, digest, layers)
 
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
         """Write the damaged tensors ``names`` of the model in ``folder`` again."""
@@ -98,32 +102,38 @@ class Fetcher:
     async def repair_small_files(self, digest: str, folder: Path) -> list[str]:
         """Replace what is damaged of config, tokenizer and template of the model in ``folder``. Returns the files' names."""
         async with self._one_at_a_time:
-            shard, _ = await self._begin_with_theirs(digest, await self._proven(digest, await self._offers(digest)))
-            return await trio.to_thread.run_sync(shard.restore_companions, folder)
+            found = await self._proven(digest, await self._offers(digest))
+            async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                shard, _ = await self._begin_with_theirs(digest, found)
+                return await trio.to_thread.run_sync(shard.restore_companions, folder)
 
     async def sidecar(self, sidecar: Sidecar, digest: str, folder: Path, progress: Progress) -> None:
         """Fetch a sidecar file that the manifest in ``folder`` names."""
         async with self._one_at_a_time:
             incoming = await trio.to_thread.run_sync(IncomingSidecar, self._store, folder, sidecar)
             await trio.to_thread.run_sync(self._store.require_room, incoming.lacking_bytes)
-            error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
-            for group in _to_ask(self._roster.directory, digest):
-                offers = await self._ask(group, digest)
-                sources = [
-                    PeerSource(node, frozenset({sidecar.file}))
-                    for node, offer in offers
-                    if incoming.sha256 in offer.sidecars
-                ]
-                transfer = Transfer(
-                    incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar
-                )
-                try:
-                    return await transfer.run(sources)
-                except LinkLost as lost:
-                    error = lost if sources else error
-                finally:
-                    self.received_bytes += transfer.received_bytes
-            raise error
+            async with self._downloading(incoming.key, digest, incoming.manifest.spec.name):
+                await self._receive_sidecar(incoming, sidecar, digest, progress)
+
+    async def _receive_sidecar(
+        self, incoming: IncomingSidecar, sidecar: Sidecar, digest: str, progress: Progress
+    ) -> None:
+        error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
+        for group in _to_ask(self._roster.directory, digest):
+            offers = await self._ask(group, digest)
+            sources = [
+                PeerSource(node, frozenset({sidecar.file}))
+                for node, offer in offers
+                if incoming.sha256 in offer.sidecars
+            ]
+            transfer = Transfer(incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar)
+            try:
+                return await transfer.run(sources)
+            except LinkLost as lost:
+                error = lost if sources else error
+            finally:
+                self.received_bytes += transfer.received_bytes
+        raise error
 
     async def qspec(self, digest: str) -> None:
         """Fetch the qspec of a model that is in the store without one."""
@@ -207,6 +217,19 @@ class Fetcher:
         return found
 
     # --- downloads ----------------------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def _downloading(self, key: str, digest: str, name: str) -> AsyncIterator[None]:
+        """`PartialDownloads.running`, under the name that the model has here. ``name`` is for a model that has none yet."""
+        stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+        running = self._store.downloads.running(key, stored_name(stored.name if stored else name))
+        stack = contextlib.ExitStack()
+        try:
+            await trio.to_thread.run_sync(stack.enter_context, running)
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(stack.close)
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
         """The shard with its small files, and the neighbour whose manifest it has."""
@@ -294,11 +317,11 @@ class Fetcher:
         return second_name(name, base)
 
     def _keep_qspec(self, stored: StoredModel, content: bytes) -> None:
-        path = self._store.partial(f"qspec {stored.manifest.spec.digest}") / QSPEC_FILE
-        with disk_errors(self._store.root):
+        with self._store.new_folder() as scratch:
+            path = scratch / QSPEC_FILE
             path.write_bytes(content)
-        QspecFile(path, stored.manifest.spec)
-        self._store.add_qspec(stored, path)
+            QspecFile(path, stored.manifest.spec)
+            self._store.add_qspec(stored, path)
 
     @staticmethod
     def _base(found: _Found) -> str:

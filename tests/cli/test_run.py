@@ -214,7 +214,7 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
 def test_every_command_gives_one_size_for_a_model(meshd, tmp_path):
     source = write_model(tmp_path / "a", [*llama_plans(), plan("model.layers.0.big.weight", (1 << 20,))])
     model = pull(str(source), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
-    (model.path / "notes").write_bytes(bytes(5 << 20))
+    (model.path / "meshd-repairs.jsonl").write_bytes(bytes(5 << 20))
     assert " 3 MB " in meshd("list").out
     assert meshd("models").out.splitlines()[1].split()[3] == "3"
     assert meshd("rm", "a").out == "removed a: 7 MB freed (3 MB of weights, 4 MB of other files)\n"

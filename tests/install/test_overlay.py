@@ -9,6 +9,7 @@ import pytest
 
 import meshd
 from meshd.install import bootstrap, overlay
+from meshd.node.leaving import forget_room
 
 pytestmark = pytest.mark.skipif(sys.prefix == sys.base_prefix, reason="the tests run in no virtual environment")
 
@@ -34,3 +35,13 @@ def test_the_next_one_keeps_the_engines_and_a_new_installation_ends_all(tmp_path
     assert (bootstrap.sites(overlay.make(tmp_path))[0] / "torch.py").exists()
     monkeypatch.setattr(meshd, "__version__", "99")
     assert overlay.current(tmp_path) is None
+
+
+def test_a_device_that_leaves_its_room_runs_the_installed_build_again(tmp_path):
+    bootstrap.switch(overlay.link_of(tmp_path), place := overlay.make(tmp_path))
+    forget_room(tmp_path, tmp_path / "mesh.key")
+    assert overlay.current(tmp_path) == place  # it has only engines
+    (bootstrap.sites(place)[0] / "meshd").mkdir()
+    forget_room(tmp_path, tmp_path / "mesh.key")
+    assert (overlay.for_commands(tmp_path), overlay.for_node(tmp_path, adds_engines=False)) == (None, None)
+    assert not place.exists()

@@ -8,6 +8,7 @@ import pytest
 from meshd.cli import install
 from meshd.errors import LocalError
 from meshd.install.bootstrap import environment
+from meshd.models.store import ModelStore
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete a running program")
 
@@ -31,6 +32,13 @@ def test_removal_leaves_the_state_and_the_commands_of_others(home, capsys):
     install.uninstall(home / "state")
     assert {str(path.relative_to(home)) for path in home.rglob("*")} == {"bin", "bin/mass-equip", "state"}
     assert f"rm -r {home / 'state'}" in capsys.readouterr().out
+
+
+def test_removal_takes_the_unfinished_downloads(home):
+    folder = ModelStore.under(home / "state").partial("org/name")
+    (folder / "model.safetensors.part").write_bytes(b"half")
+    install.uninstall(home / "state")
+    assert not folder.exists()
 
 
 def test_an_interrupted_removal_leaves_no_half_of_an_installation(home, monkeypatch):

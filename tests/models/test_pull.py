@@ -1,8 +1,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ from meshd.models.sources import recognise
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, HIDDEN, llama_plans, plan, write_model
+from tests.models.leftovers import abandoned_folder
 from tests.models.verified import verify_shard
 
 
@@ -84,10 +83,7 @@ def test_a_model_with_a_damaged_file_is_not_taken_for_one_that_was_left_out(tmp_
 
 
 def test_a_pull_removes_what_a_crashed_one_left(tmp_path: Path, store: ModelStore) -> None:
-    gone = subprocess.Popen([sys.executable, "-c", "pass"])
-    gone.wait(timeout=60)
-    left = store.root / f"new-{gone.pid}-x"
-    left.mkdir(parents=True)
+    left = abandoned_folder(store.root)
     pull(str(write_model(tmp_path / "m")), store)
     assert not left.exists()
 

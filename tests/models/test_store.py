@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import errno
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -16,8 +15,11 @@ from meshd.models.backup import BACKUP_FILE
 from meshd.models.digest import make_manifest
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.manifest import write_manifest
+from meshd.models.own_files import make_temporary
+from meshd.models.registry import Registry
 from meshd.models.store import ModelStore, StoredModel
 from tests.models.checkpoints import CONFIG, write_model
+from tests.models.leftovers import abandoned_folder
 
 
 def install(store: ModelStore, name: str, **config: object) -> StoredModel:
@@ -97,7 +99,7 @@ def test_a_registry_cannot_point_out_of_the_store(store: ModelStore, tmp_path: P
     outside = tmp_path / "outside"
     model.path.rename(outside)
     for folder in ("../../outside", str(outside), "..", "m-../../outside", 3):
-        (store.root / "registry.json").write_text(json.dumps({"models": {"m": folder}}))
+        (store.root / "registry.json").write_text(json.dumps({"format": 1, "models": {"m": folder}}))
         assert store.find("m") is None
 
 
@@ -219,12 +221,10 @@ def test_a_failing_disk_is_an_error_that_says_where_and_what_to_do(store: ModelS
 
 def test_what_crashed_processes_left_is_swept(store: ModelStore) -> None:
     model = install(store, "m")
-    gone = subprocess.Popen([sys.executable, "-c", "pass"])
-    gone.wait(timeout=60)
-    left = [store.root / f"new-{gone.pid}-x", store.root / f"old-{gone.pid}-x", store.root / ("m-" + "0" * 32)]
-    kept = [store.root / f"new-{os.getpid()}-x", store.partial("org/name")]
-    for folder in (*left, *kept):
-        folder.mkdir(exist_ok=True)
+    unnamed = install(store, "gone", rope_theta=5.0)
+    Registry(store.root).write({"m": model.path.name})
+    left = [abandoned_folder(store.root), abandoned_folder(store.root, "old"), unnamed.path]
+    kept = [make_temporary(store.root, "new"), store.partial("org/name")]
     store.sweep()
     assert not any(folder.exists() for folder in left)
     assert all(folder.exists() for folder in (*kept, model.path))
@@ -278,7 +278,7 @@ def test_a_replacement_that_the_disk_refuses_leaves_the_old_model(
 def test_a_sweep_brings_back_no_model_that_was_removed(store: ModelStore, monkeypatch: pytest.MonkeyPatch) -> None:
     install(store, "a")
     model = install(store, "m", rope_theta=5.0)
-    monkeypatch.setattr("shutil.rmtree", lambda *_args, **_more: None)
+    monkeypatch.setattr("meshd.models.store.delete_own", lambda *_args, **_more: None)
     store.remove("m")
     monkeypatch.undo()
     store.sweep()

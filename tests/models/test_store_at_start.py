@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +12,7 @@ import trio
 from meshd.daemon import Daemon
 from meshd.errors import StateError
 from meshd.models.store import ModelStore
+from tests.models.leftovers import abandoned_folder
 
 
 class _Started(Exception):
@@ -43,10 +42,7 @@ def start(store: Any) -> list[str]:
 
 def test_what_crashed_pulls_left_is_gone_when_a_daemon_has_started(tmp_path: Path) -> None:
     store = ModelStore.under(tmp_path)
-    gone = subprocess.Popen([sys.executable, "-c", "pass"])
-    gone.wait(timeout=60)
-    left = store.root / f"new-{gone.pid}-x"
-    left.mkdir(parents=True)
+    left = abandoned_folder(store.root)
     assert start(store) == []
     assert not left.exists()
 

@@ -1,11 +1,15 @@
 """A pull brings the model's projector along."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshd.errors import ModelRefused
+from meshd.models import backup
 from meshd.models.incoming_sidecar import IncomingSidecar
+from meshd.models.manifest import write_manifest
 from meshd.models.pull import pull
-from meshd.models.sidecars import PROJECTOR, record_of
+from meshd.models.sidecars import DRAFT_HEAD, PROJECTOR, record_of
 from meshd.models.store import ModelStore
 from meshd.models.variant import Variant
 from tests.models.hub_server import Hub
@@ -62,6 +66,28 @@ def test_the_user_may_name_one_and_another_name_for_the_model_keeps_it(file, sto
     pulled(file, store, variant=Variant(mmproj=given), reuse=True)
     model, _ = pulled(file, store, variant=Variant(name="other"), reuse=True)
     assert model.manifest.projector == record_of(model.path / PROJECTOR.file) == record_of(given)
+
+
+@pytest.mark.parametrize("has_another", [False, True])
+def test_the_same_weights_under_another_name_cost_the_first_name_nothing(file, store, tmp_path, has_another):
+    record = record_of(tiny_projector(file.with_name("mmproj-F16.gguf")))
+    first, _ = pulled(file, store)
+    with backup.changing(first.path):
+        (first.path / DRAFT_HEAD.file).write_bytes(b"head")
+        head = record_of(first.path / DRAFT_HEAD.file)
+        write_manifest(first.path, replace(first.manifest, draft_head=head))
+        (first.path / "generation_config.json").write_text('{"temperature": 0.1}')
+    copy = tmp_path / "backup.gguf"
+    copy.write_bytes(file.read_bytes())
+    if has_another:
+        tiny_projector(copy.with_name("mmproj-F16.gguf"), seed=2)
+    _, told = pulled(copy, store)
+    kept = store.get(first.name)
+    assert (kept.manifest.projector, kept.manifest.draft_head) == (record, head)
+    assert PROJECTOR.is_in(kept.path, record)
+    assert DRAFT_HEAD.is_in(kept.path, head)
+    assert (kept.path / "generation_config.json").read_text() == '{"temperature": 0.1}'
+    assert ("gets its projector too" in told) == has_another
 
 
 def test_the_best_of_a_repository_is_taken_and_a_damaged_one_is_fetched_again(file, store):

@@ -224,9 +224,11 @@ def _remove(request: Request) -> dict[str, Any]:
     service.uninstall()
     for name in ("mesh.key", "read.key", "meshd.toml"):  # delete the room's key even if a later step fails
         (places.state() / name).unlink(missing_ok=True)
+    if places.meshd().exists():
+        run([places.meshd(), "cache", "--clear", "--state-dir", places.state()])  # the room's conversations
     removal.remove()
     undone = preparing.undo_all()
-    shutil.rmtree(places.home(), ignore_errors=True)
+    places.remove_home()
     if request["purge"]:
         shutil.rmtree(places.state(), ignore_errors=True)
     return {"undone": undone}

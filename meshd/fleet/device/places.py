@@ -83,6 +83,17 @@ def receive(files: IO[bytes], folder: Path) -> None:
         raise InstallFailed(f"the files did not arrive whole: {error}") from None
 
 
+def remove_home() -> None:
+    """Delete what any version of mass-equip keeps in `home`. Anything else stays, and then the folder too."""
+    for name in ("undo", "outbox", "llama"):
+        shutil.rmtree(home() / name, ignore_errors=True)
+    for name in ("untold", "building", "pip.zip", "pip.zip.part", "log", "log.1", "run", "run.pid", "meshd.service"):
+        with contextlib.suppress(OSError):
+            (home() / name).unlink()
+    with contextlib.suppress(OSError):
+        home().rmdir()
+
+
 def read_edited(path: Path) -> str:
     """Read a user-editable file; "" if absent.
 

@@ -4,11 +4,15 @@ Attention sums in cell order, so the cells of dropped tokens stay occupied. Othe
 earlier ones and change the last bits of all later rows. A full pool is compacted in order, and enlarged if that frees too little.
 
 A pool is resident from the moment it exists, so there is never a second one, nor a whole copy in memory. Compaction moves a few
-megabytes at a time within the pool. Resizing passes the cells through a temporary file. Single-threaded.
+megabytes at a time within the pool. Resizing passes the cells through a temporary file, or through memory if the disk takes
+none. Single-threaded.
 """
 
 from __future__ import annotations
 
+import contextlib
+import io
+import logging
 import tempfile
 from array import array
 from bisect import bisect_left
@@ -20,6 +24,7 @@ from typing import IO, Final
 
 import numpy as np
 
+from meshd import device
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.library import Context
 from meshd.vocabulary import MB
@@ -33,6 +38,8 @@ _NEARLY: Final = 0.8  # of the budget: a larger pool leaves copies too little
 _GROWTH: Final = 1.5  # cells of a resized pool for each one that is needed
 _WINDOW_BYTES: Final = 8 * MB  # moved at once
 _SPOOL_BYTES: Final = 16 * MB  # of a pool that is resized; the rest waits on disk
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,12 +187,20 @@ class Pool:
     def _resize(self, cells: int) -> None:
         before, self.cells = self.cells, cells
         self._shape.before_growth()
-        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder)) as spool:
+        with contextlib.ExitStack() as stack:
+            spool: IO[bytes] = tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=str(self._folder))  # noqa: SIM115 - see `_close`
+            stack.callback(_close, spool)
             try:
                 states, sizes = self._save(spool)
             except OSError as error:
-                self.cells = before
-                raise Busy(f"full: no room in {self._folder} to resize the KV cache: {error.strerror}") from error
+                _close(spool)
+                cause = f"{self._folder} takes no temporary file ({error.strerror})"
+                if not self._fits_in_memory(before):
+                    self.cells = before
+                    raise Busy(f"full: the KV cache cannot be resized: {cause}, and memory is short too") from error
+                _log.warning("the KV cache is resized in memory, because %s", cause)
+                spool = stack.enter_context(io.BytesIO())
+                states, sizes = self._save(spool)
             self.context.close()
             try:
                 self.context = self._new_context(cells)
@@ -197,6 +212,11 @@ class Pool:
             for moves in self._plan(0):
                 for move in moves:
                     self._write(move, [spool.read(size) for size in next(pieces)])
+
+    def _fits_in_memory(self, former_cells: int) -> bool:
+        """Whether the device has room for a copy of the live cells, beside the larger of the two pools."""
+        more_cells = self.live + max(self.cells - former_cells, 0)
+        return more_cells * self._shape.cell_bytes <= device.memory().free
 
     def _save(self, spool: IO[bytes]) -> tuple[dict[int, int], list[list[int]]]:
         """Write all sequences and rewind. Returns the sizes of their recurrent states, and of the pieces of each move."""
@@ -266,6 +286,12 @@ class Pool:
     def _load(self, sequence: int, data: bytes) -> None:
         if not self.context.write_sequence(sequence, data):
             raise EngineFailed("the sessions are lost: llama.cpp does not read back what it wrote")
+
+
+def _close(spool: IO[bytes]) -> None:
+    """On a full disk, closing fails as the last write did."""
+    with contextlib.suppress(OSError):
+        spool.close()
 
 
 def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int) -> list[list[_Move]]:

@@ -22,6 +22,7 @@ import numpy as np
 
 from meshd import device, system
 from meshd.errors import ModelRefused
+from meshd.models import downloads
 from meshd.models.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
 from meshd.models.files import Progress
 from meshd.models.gguf.keep import is_shared, lay_out, stored_form
@@ -168,7 +169,7 @@ class Quantizer:
                 unflushed.add(path)
                 count += 1
         except (DamagedDownload, ModelRefused):
-            shutil.rmtree(folder)
+            downloads.discard(folder)
             raise
         return folder
 

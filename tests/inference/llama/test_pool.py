@@ -105,7 +105,7 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
     stage.close()
 
 
-def test_a_full_disk_refuses_the_growth_and_loses_no_session(tmp_path, monkeypatch):
+def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, monkeypatch, caplog):
     chain = Chain(model(tmp_path), 6, kv_bytes=8 * MB)
     first, second = chain.states(), chain.states()
     chain.step((first, IDS[:PROMPT]), (second, IDS[:PROMPT]))
@@ -115,7 +115,12 @@ def test_a_full_disk_refuses_the_growth_and_loses_no_session(tmp_path, monkeypat
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(pool.tempfile.SpooledTemporaryFile, "write", full)
-    with pytest.raises(Busy, match="No space left"):
-        chain.stages[0].expect(LayerRange(0, 6), 3000)
+    with monkeypatch.context() as scarce:
+        scarce.setattr(pool.device, "memory", lambda: pool.device.Memory(0, MB))
+        with pytest.raises(Busy, match=r"No space left.*memory is short"):
+            chain.stages[0].expect(LayerRange(0, 6), 3000)
+    chain.stages[0].expect(LayerRange(0, 6), 3000)
+    assert chain.stages[0]._segments.first.pool.cells > 3000
+    assert "No space left" in caplog.text
     np.testing.assert_array_equal(chain.step((second, IDS[:2]))[0], truth)
     chain.close()

@@ -1,0 +1,67 @@
+"""Carries over what a model's digest does not cover, when a new copy of the model takes the place of the stored one.
+
+The store has one folder for each digest, which all names of that digest share. So a pull of the same weights must not cost
+them their qspec, projector, draft head or generation config. Blocking. Errors: OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.models import backup
+from meshd.models.checkpoint import QSPEC_FILE
+from meshd.models.manifest import read_manifest, write_manifest
+from meshd.models.sidecars import sidecars_of
+
+_GENERATION_FILE: Final = "generation_config.json"  # has stop tokens, sampling defaults and further templates
+
+
+def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
+    """Give the folder ``new``, which is not installed yet, the parts that only ``old`` has.
+
+    Where both have a part, a pull of a stored name updates it. One that ``adds_a_name`` changes nothing for the other names.
+    Returns the parts of ``new`` that gave way for that reason.
+    """
+    if _is_sound(old, QSPEC_FILE) and not (new / QSPEC_FILE).exists():
+        _take(old, new, QSPEC_FILE)
+    try:
+        before = read_manifest(old)
+    except (ModelRefused, FileNotFoundError):
+        return []
+    manifest = read_manifest(new)
+    overruled = []
+    for sidecar, record in sidecars_of(before).items():
+        brought = sidecar.record_in(manifest)
+        if brought is not None and (brought == record or not adds_a_name):
+            continue
+        if brought is not None:
+            overruled.append(str(sidecar))
+        _take(old, new, sidecar.file)
+        manifest = replace(manifest, **sidecar.recorded(record))
+    if adds_a_name and _is_sound(old, _GENERATION_FILE):
+        own = new / _GENERATION_FILE
+        if own.is_file() and own.read_bytes() != (old / _GENERATION_FILE).read_bytes():
+            overruled.append("generation config")
+        _take(old, new, _GENERATION_FILE)
+        manifest = replace(manifest, spec=replace(before.spec, name=manifest.spec.name))
+    write_manifest(new, manifest)
+    return overruled
+
+
+def _is_sound(folder: Path, name: str) -> bool:
+    return (folder / name).is_file() and not backup.differs(folder, [name])
+
+
+def _take(old: Path, new: Path, name: str) -> None:
+    """Make the file in ``new`` that of ``old``. A device that does not hold a sidecar's layer has only its record."""
+    (new / name).unlink(missing_ok=True)
+    if (old / name).is_file():
+        try:
+            os.link((old / name).resolve(), new / name)
+        except (OSError, AttributeError):  # a file system without links, or Termux's Python, which lacks the function
+            shutil.copyfile(old / name, new / name)

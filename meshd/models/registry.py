@@ -1,0 +1,119 @@
+"""The store's registry (``registry.json``): the folder that each name means.
+
+A file that is lost or damaged is made up for by the manifests. Whoever writes holds the store's lock. Blocking. Errors:
+StateError; OSError from writing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import secrets
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from meshd import system
+from meshd.errors import ModelRefused, StateError
+from meshd.models.manifest import MANIFEST_FILE, read_manifest
+from meshd.models.own_files import MODEL_FOLDER
+from meshd.system.full_disk import is_full, overwrite
+from meshd.vocabulary import is_model_name
+
+
+class Registry:
+    """That of the store at ``root``."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._path = root / "registry.json"
+        self.draft = root / ".registry.json.meshd-new"
+
+    def read(self) -> dict[str, str]:
+        """``name -> folder``. Only folders that this store could have made are accepted."""
+        written = self.written()
+        return self._rebuilt() if written is None else written
+
+    def written(self) -> dict[str, str] | None:
+        """`read` as the file has it; None when that is lost or damaged."""
+        document = self._document()
+        if document is None:
+            return None
+        return {name: folder for name, folder in document["models"].items() if _is_entry(name, folder)}
+
+    def removed_names(self) -> list[str]:
+        """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
+        names = (self._document() or {}).get("removed")
+        return list(map(str, names)) if isinstance(names, list) else []
+
+    def write(self, folders: dict[str, str], removed: Iterable[str] = (), *, even_if_full: bool = False) -> None:
+        """Replace the file. ``removed``: more `removed_names`. ``even_if_full``: see `overwrite`."""
+        document: dict[str, Any] = {"format": 1, "models": folders, "sha256": _checksum(folders)}
+        if gone := {*self.removed_names(), *removed} - set(folders):
+            document["removed"] = sorted(gone)
+        if self._document() is None and self._path.is_file() and self._path.stat().st_size:  # it may be the owner's own
+            self._path.rename(self._root / f"registry.json.unreadable-{secrets.token_hex(4)}")
+        data = json.dumps(document, indent=1, sort_keys=True).encode()
+        try:
+            self.draft.write_bytes(data)
+            system.flush(self.draft)
+            system.replace(self.draft, self._path)
+        except OSError as error:
+            if not (even_if_full and is_full(error)):
+                raise
+            overwrite(self._path, data)
+        finally:
+            self.draft.unlink(missing_ok=True)
+        system.flush(self._root)
+
+    def _document(self) -> dict[str, Any] | None:
+        try:
+            document = json.loads(self._path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            return None
+        except OSError as error:
+            raise StateError(f"the model registry {self._path} cannot be read: {error}") from error
+        if not isinstance(document, dict) or "format" not in document or not isinstance(document.get("models"), dict):
+            return None
+        checksum = _checksum(document["models"])
+        return document if document.get("sha256", checksum) == checksum else None
+
+    def _rebuilt(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        for manifest_file in sorted(self._root.glob(f"m-*/{MANIFEST_FILE}")):
+            with contextlib.suppress(ModelRefused, OSError):
+                name = read_manifest(manifest_file.parent).spec.name
+                if _is_entry(name, manifest_file.parent.name):
+                    set_aside(found, name)
+                    found[name] = manifest_file.parent.name
+        return found
+
+
+def second_name(name: str, digest: str) -> str:
+    """The name of a model whose own name belongs to another digest here."""
+    return f"{name[:180]}-{digest[:8]}"
+
+
+def set_aside(folders: dict[str, str], name: str) -> str | None:
+    """Move an entry, if there is one, to its second name, and return that."""
+    folder = folders.pop(name, None)
+    if folder is None:
+        return None
+    second = second_name(name, folder.removeprefix("m-"))
+    folders[second] = folder
+    return second
+
+
+def _checksum(folders: dict[str, str]) -> str:
+    """Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none."""
+    return hashlib.sha256(json.dumps(folders, sort_keys=True).encode()).hexdigest()
+
+
+def _is_entry(name: Any, folder: Any) -> bool:
+    return (
+        isinstance(name, str)
+        and is_model_name(name)
+        and isinstance(folder, str)
+        and bool(MODEL_FOLDER.fullmatch(folder))
+    )

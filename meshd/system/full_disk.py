@@ -1,0 +1,36 @@
+"""Writing on a full disk, for the few small files that it takes to free it: the store's registry, and a node's start."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+_NO_ROOM_BYTES: Final = 256 << 10
+
+
+def is_full(error: OSError) -> bool:
+    """Whether a write has failed because the disk, or the user's quota on it, is full."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
+def has_no_room(folder: Path) -> bool:
+    """Whether the disk of a folder is full, or as good as. False if that cannot be told."""
+    try:
+        return shutil.disk_usage(folder).free < _NO_ROOM_BYTES
+    except OSError:
+        return False
+
+
+def overwrite(path: Path, data: bytes) -> None:
+    """Write over a file where it lies, which needs no free block if it does not grow. Raises OSError.
+
+    That is not atomic. So the content must fit one sector, or its reader must notice damage.
+    """
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
+    with os.fdopen(descriptor, "r+b") as file:
+        file.write(data)
+        file.truncate()
+        os.fsync(descriptor)
