@@ -14,14 +14,17 @@ import signal
 import socket
 import subprocess
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 import trio
 
 from meshd import system
 from meshd.system.python import module_command
+from meshd.system.work_limit import WorkLimit
 
 KILL_AFTER_S = 3.0
+_LOOK_S = 0.1
 _KEPT_LINES = 20
 _MAX_LINE = 1000
 _SIGKILL = 9  # Windows lacks the name
@@ -30,9 +33,12 @@ _SIGKILL = 9  # Windows lacks the name
 class Child:
     """One running child. Make it with `Child.start`."""
 
-    def __init__(self, process: trio.Process, stream: trio.SocketStream, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, nursery: trio.Nursery, process: trio.Process, stream: trio.SocketStream, log: Callable[[str], None]
+    ) -> None:
         self.stream = stream
         self.gone = trio.Event()
+        self._nursery = nursery
         self._process = process
         self._log = log
         self._last: deque[str] = deque(maxlen=_KEPT_LINES)
@@ -65,7 +71,7 @@ class Child:
                 ours.close()
                 raise
         ours.setblocking(False)
-        child = cls(process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
+        child = cls(nursery, process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
         nursery.start_soon(child._supervise)
         return child
 
@@ -85,6 +91,34 @@ class Child:
             said = f": {self._last[-1]}" if self._last else ""
             return f"ended by a signal: {name}{hint}{said}"
         return self._last[-1] if self._last else f"ended with status {code}"
+
+    def used_s(self) -> float:
+        """The processor time that it has used."""
+        return system.processor_s(self.pid)
+
+    @contextmanager
+    def fail_after(self, limit_s: float) -> Iterator[None]:
+        """Like `trio.fail_after`, with a `WorkLimit` on this child."""
+        limit = WorkLimit(limit_s, self.used_s, trio.current_time())
+        waiting = trio.CancelScope()
+        watching = trio.CancelScope()
+
+        async def watch() -> None:
+            with watching:
+                try:
+                    while not limit.is_over(trio.current_time()):
+                        await trio.sleep(_LOOK_S)
+                finally:  # also when the daemon ends, because the waiter may be shielded
+                    waiting.cancel()
+
+        self._nursery.start_soon(watch)
+        try:
+            with waiting:
+                yield
+        finally:
+            watching.cancel()
+        if waiting.cancelled_caught:
+            raise trio.TooSlowError
 
     def kill(self) -> None:
         """End it now. Never waits."""

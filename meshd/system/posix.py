@@ -38,6 +38,7 @@ __all__ = [
     "lower_session_priority",
     "open_movable",
     "prepare_daemon",
+    "processor_s",
     "replace",
     "restart",
     "resume",
@@ -137,6 +138,20 @@ def is_running(pid: int) -> bool:
     except PermissionError:
         return True
     return True
+
+
+def processor_s(pid: int) -> float:
+    """The processor time that a process has used; 0 if it has ended or is hidden."""
+    if sys.platform in ("linux", "android"):
+        with contextlib.suppress(OSError):
+            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            return sum(map(int, after_name[11:13])) / os.sysconf("SC_CLK_TCK")  # utime, stime
+    else:
+        import psutil  # noqa: PLC0415  # installed only where there is no /proc
+
+        with contextlib.suppress(psutil.Error):
+            return float(sum(psutil.Process(pid).cpu_times()[:2]))
+    return 0.0
 
 
 def descendants(pid: int) -> list[int]:

@@ -42,6 +42,7 @@ __all__ = [
     "lower_session_priority",
     "open_movable",
     "prepare_daemon",
+    "processor_s",
     "replace",
     "restart",
     "resume",
@@ -167,6 +168,15 @@ def worker_socket(number: str) -> socket.socket:  # noqa: ARG001
 def is_running(pid: int) -> bool:
     """``os.kill(pid, 0)`` would send Ctrl-C."""
     return pid < 1 << 31 and psutil.pid_exists(pid)
+
+
+def processor_s(pid: int) -> float:
+    """With that of its children: the ``python.exe`` of a virtual environment only starts the real one."""
+    used_s = 0.0
+    for each in (pid, *descendants(pid)):
+        with contextlib.suppress(psutil.Error):
+            used_s += sum(psutil.Process(each).cpu_times()[:2])
+    return used_s
 
 
 def descendants(pid: int) -> list[int]:

@@ -52,6 +52,9 @@ def load(link: WorkerLink, call: WorkerCall) -> None:
             os._exit(1)
         case "refuse":
             link.fail(call.number, ModelRefused("layer 3 is not finite"))
+        case "spin":
+            while True:
+                pass
         case "stall":
             time.sleep(600)
         case _:

@@ -247,6 +247,26 @@ def test_a_load_without_progress_is_given_up(monkeypatch: pytest.MonkeyPatch) ->
     within(scenario)
 
 
+def test_a_load_advances_while_its_worker_computes_without_a_report(monkeypatch):
+    monkeypatch.setenv("FAKE_WORKER", "spin")
+    monkeypatch.setattr(client, "_SILENT_STEP_S", 0.05)
+    monkeypatch.setattr(client, "_COMPUTES_S", 0.005)
+    parts = []
+
+    async def scenario():
+        async with trio.open_nursery() as nursery:
+
+            def advanced(part):
+                parts.append(part)
+                if len(parts) == 5:
+                    nursery.cancel_scope.cancel()
+
+            await WorkerEngine.spawn(nursery, Path(), SPEC, WHOLE, generation=1, log=print, progress=advanced)
+
+    within(scenario)
+    assert parts == pytest.approx([0.01, 0.02, 0.03, 0.04, 0.05])
+
+
 def test_a_worker_that_stays_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_WORKER", "stay")
     monkeypatch.setattr(client, "_DYING_S", 0.1)

@@ -1,7 +1,7 @@
 """One child process that answers the requests of `messages.py`, one at a time, and its restarts.
 
 Calls are shielded, so cancellation never leaves half a message. A child that takes too long is killed, and the next call starts a
-new one. A request that hangs or crashes a child therefore fails alone.
+new one. A request that hangs or crashes a child therefore fails alone. Time that a child waits for the processor does not count.
 
 Errors: `Overtaxed` for such a request, EngineFailed when no child can be started, Busy when too many calls wait, and the error
 that the child answers with.
@@ -122,7 +122,7 @@ class TextChild:
     async def _exchange(self, child: Child, data: bytes, limit_s: float) -> wire.TextAnswer:
         """Send ``data``, if any, and receive one message. Raises _Lost, and the child is gone then."""
         try:
-            with trio.fail_after(limit_s):
+            with child.fail_after(limit_s):
                 if data:
                     await child.stream.send_all(data)
                 size = wire.length(await self._receive(child, wire.LENGTH.size))

@@ -55,6 +55,8 @@ from meshd.links.interface import Message
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 _STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this long to page in
+_SILENT_STEP_S: Final = 10.0  # a load that computes for so long without a report has advanced by a percent
+_COMPUTES_S: Final = 0.05  # of processor time in such a step; its heartbeats take far less
 _ELEMENT_BYTES: Final = {"int8": 1, **WIRE_BYTES}
 _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
@@ -291,9 +293,9 @@ class WorkerEngine(WorkerClient):
         except OSError as error:
             raise EngineFailed(f"the engine worker did not start: {error}") from error
         try:
-            link = WorkerRpc(child.stream)
+            link = WorkerRpc(child.stream, child.used_s)
             nursery.start_soon(_serve, link, child)
-            loaded = await _load(child, link, config, progress)
+            loaded = await _load(nursery, child, link, config, progress)
         except BaseException:
             child.kill()
             raise
@@ -381,17 +383,42 @@ async def _serve(link: WorkerRpc, child: Child) -> None:
 
 
 async def _load(
-    child: Child, link: WorkerRpc, config: messages.WorkerConfig, progress: Callable[[float], None]
+    nursery: trio.Nursery,
+    child: Child,
+    link: WorkerRpc,
+    config: messages.WorkerConfig,
+    progress: Callable[[float], None],
 ) -> messages.Loaded:
-    def advanced(message: Message) -> None:
+    """Imports and self-checks report nothing, and take minutes on a slow device. The room must not take that for a stall."""
+    done = 0.0
+    counting = trio.CancelScope()
+
+    def advanced(part: float) -> None:
+        nonlocal done
+        done = max(done, min(1.0, part))
         stalled.deadline = trio.current_time() + _STALLED_S
-        progress(min(1.0, messages.LoadProgress.read_untrusted(message).part))
+        progress(done)
+
+    def reported(message: Message) -> None:
+        advanced(messages.LoadProgress.read_untrusted(message).part)
+
+    async def count_silent_work() -> None:
+        with counting:
+            while done < 0.99:
+                done_before = done
+                used_before_s = child.used_s()
+                await trio.sleep(_SILENT_STEP_S)
+                if done == done_before and child.used_s() - used_before_s >= _COMPUTES_S:
+                    advanced(done + 0.01)
 
     with trio.move_on_after(_STALLED_S) as stalled:
+        nursery.start_soon(count_silent_work)
         try:
-            return messages.Loaded.read_untrusted(await link.ask(config.message(), advanced))
+            return messages.Loaded.read_untrusted(await link.ask(config.message(), reported))
         except LinkLost:
             raise EngineFailed(f"the engine worker died while loading layers {config.layers}: {child.reason}") from None
+        finally:
+            counting.cancel()
     raise EngineFailed(f"loading layers {config.layers} made no progress for {_STALLED_S:.0f} s")
 
 

@@ -26,6 +26,7 @@ from meshd.links.fault import from_err
 from meshd.links.frame import MAX_BODY_BYTES, Err
 from meshd.links.interface import Message
 from meshd.links.transport import SocketTransport
+from meshd.system.work_limit import WorkLimit
 
 SILENT_S: Final = 30  # load can silence a local process briefly; after this long it is stopped
 MAX_CALLS: Final = 512
@@ -69,9 +70,13 @@ class WorkerCaller(ABC):
 
 
 class WorkerRpc(WorkerCaller):
-    """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes."""
+    """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes.
 
-    def __init__(self, stream: trio.SocketStream) -> None:
+    ``used_s`` returns the worker's processor time: on a slow device, its imports keep it silent for long.
+    """
+
+    def __init__(self, stream: trio.SocketStream, used_s: Callable[[], float] = float) -> None:
+        self._used_s = used_s
         self.health = EngineHealth()
         self.last_heard = trio.current_time()
         self._transport = SocketTransport(stream)
@@ -156,9 +161,12 @@ class WorkerRpc(WorkerCaller):
 
     async def _watch(self, link: trio.CancelScope) -> None:
         """Silence is counted in turns of this loop, so a suspended device keeps its worker on waking."""
-        silent_s = 0
-        while silent_s < SILENT_S:
+        while True:
             heard = self.last_heard
-            await trio.sleep(1)
-            silent_s = silent_s + 1 if self.last_heard == heard else 0
-        link.cancel()
+            limit = WorkLimit(SILENT_S, self._used_s, 0)
+            for turn in itertools.count(1):
+                await trio.sleep(1)
+                if self.last_heard != heard:
+                    break
+                if limit.is_over(turn):
+                    link.cancel()
