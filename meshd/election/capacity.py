@@ -103,9 +103,13 @@ def sane_ms(layer_ms: float) -> float:
 
 
 class Sizes:
-    """Weight bytes of any range of one model in constant time, and how far a budget reaches."""
+    """Weight bytes of any range of one model in constant time, and how far a budget reaches.
 
-    def __init__(self, spec: ModelSpec, stride: int = 1) -> None:
+    ``worker_bytes`` is what a further engine of the model takes before its first layer.
+    """
+
+    def __init__(self, spec: ModelSpec, stride: int = 1, worker_bytes: int = RUNTIME_MB * MB) -> None:
+        self.worker_bytes = worker_bytes
         self.stride = stride
         self.spec = spec
         self.num_layers = spec.num_layers

@@ -9,6 +9,9 @@ A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move 
 2. If they do not: get the hold, drop, load. If the load fails, reload the old range.
 3. If the new range is inside the old one: get the hold, then "load", which only shrinks the offer. Nothing is dropped.
 
+The plan may divide a model anew while it cannot answer. A node follows that only where it must (`_must_leave`), and rather closes
+the gap by a move that loads beside its old range.
+
 Layers that make room for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
 so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
 Layers leave in the same way when the device's owner needs the memory, and stay away for as long as other nodes serve the model.
@@ -97,7 +100,7 @@ class Elector:
         self.me = me
         self.held: LayerRange | None = None  # the layers that this node serves
         self.decision = Decision(None, "settling")  # the latest one, with its reason
-        self._spec, self._sizes, self._settings = spec, Sizes(spec, settings.stride), settings
+        self._spec, self._sizes, self._settings = spec, Sizes(spec, settings.stride, worker_bytes), settings
         self.retry_at = now  # after a load that failed, the room should plan without this node until then
         self._footprint = Footprint(spec, settings.stride, worker_bytes)
         self._around, self._planned = ALONE, (EMPTY, EMPTY)  # the latter: the last layout, and its plan
@@ -113,6 +116,7 @@ class Elector:
         self._task: _Task | None = None  # None at rest
         self._left: LayerRange | None = None  # what a move gave up, to return to
         self._loaded: LayerRange | None = None  # what the serving engine has in memory: more than it offers, at times
+        self._was_whole = False  # the room has had every layer since this node took its range
         self._next_ask = 0  # numbers the requests for holds
 
     @property
@@ -171,6 +175,7 @@ class Elector:
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
             if now < self._settled_at and self._watch.mine is not None and self._takes_whole_anyway():
                 self._consider_at = self._settled_at = now
+        self._was_whole = self.held is not None and (self._was_whole or self._answers())
         return []
 
     def reconsider(self, now: float) -> None:
@@ -296,10 +301,52 @@ class Elector:
         self.decision = Decision(self.held, "stay")
         if self._pinned is not None:
             return []
-        if self.shares and self._seat(self.held, now).layers != self.held:
-            self._task = _Task(self.held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
-            return []
-        return self._consider_move(now)
+        if not self.shares or self._planned_layers(now) == self.held:
+            return self._consider_move(now)
+        return self._leave(self.held, now) if self._must_leave(now) else []
+
+    def _planned_layers(self, now: float) -> LayerRange | None:
+        part = self._plan(self.held, now)[1].part(self.me, self._spec.digest)
+        return part.layers if part else None
+
+    def _must_leave(self, now: float) -> bool:
+        """Whether the plan takes this node's layers away, or gives it others for a reason that is worth a reload.
+
+        Longer conversations are such a reason only until the model has been whole. The plan cannot know that, and it also
+        takes a node that is merely suspect or unproven for one that does not serve.
+        """
+        planned = self._planned_layers(now)
+        if planned is None or self.held is None:
+            return True
+        if planned == self.held:
+            return False
+        if self._gives_way(self._plan(self.held, now)[1]):
+            return True
+        if self._answers():
+            return False
+        if not self._was_whole:
+            return True
+        expected = [self.held, *(other.layers for other in self._others(now) if other.layers)]
+        return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
+
+    def _gives_way(self, goal: Layout) -> bool:
+        """Whether others serve this node's layers too, or their memory is planned for a model that cannot wait."""
+        assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
+        replicas = counts(self._watch.replicas().values(), self._sizes.num_layers)
+        is_spare = 0 not in replicas[self.held.start : self.held.end]
+        others = [model for model in goal.models if model.digest != self._spec.digest]
+        another_waits = any(model.dedicated or model.demand >= Demand.WAITING for model in others)
+        return is_spare or (another_waits and self._footprint.size_bytes(self.held) > self._usable_bytes(goal))
+
+    def _leave(self, held: LayerRange, now: float) -> list[Effect]:
+        """Begin to give the layers up, unless they can go on serving while this node closes the gap by itself."""
+        move = self._best_move(now)
+        if move is not None and move.beside and move.why == "gap":
+            expected = [move.layers, *(other.layers for other in self._others(now) if other.layers)]
+            if 0 not in counts(expected, self._sizes.num_layers):
+                return self._claim(move.layers, move.why, move, now)
+        self._task = _Task(held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
+        return []
 
     def _can_be_spared(self, now: float) -> bool:
         """Whether the owner needs the memory, and the model answers without this node. A mere suspicion brings no layers back."""
@@ -315,10 +362,10 @@ class Elector:
         self._task = _Task(self.held, YIELD, began=now, due=now, release=True, renew_at=NEVER)
         return self._ask(self._task, (self.held,), now)
 
-    def _consider_move(self, now: float) -> list[Effect]:
+    def _best_move(self, now: float) -> Move | None:
         if (mover := self._mover(now)) is None:
-            return []
-        move = best_move(
+            return None
+        return best_move(
             self._sizes,
             mover,
             self._partners(now),
@@ -327,6 +374,9 @@ class Elector:
             answers=self._answers(),
             loaded=self._loaded,
         )
+
+    def _consider_move(self, now: float) -> list[Effect]:
+        move = self._best_move(now)
         if move is None or self._grants.forbids(move.leaves, now):
             return []
         if move.why != "gap" and whom_to_ask(self._needed(move, now), self._watch.replicas()) is None:
@@ -367,11 +417,17 @@ class Elector:
             return device
         layout, goal = self._plan(self.held, now)
         part, model = goal.part(self.me, self._spec.digest), goal.model(self._spec.digest)
-        if part is None or part.layers != self.held or model is None or not model.replicas(goal.parts):
+        if part is None or model is None or not model.replicas(goal.parts):
             return None
-        free_bytes = min(each.free_bytes.get(self.me, 0) for each in (layout, goal))
-        own_bytes = min(part.size_bytes + free_bytes, self._around.spare_bytes) - self._footprint.worker_bytes
+        own_bytes = (
+            min(*map(self._usable_bytes, (layout, goal)), self._around.spare_bytes) - self._footprint.worker_bytes
+        )
         return replace(device, capacity_mb=capacity_with(own_bytes, self._settings))
+
+    def _usable_bytes(self, layout: Layout) -> int:
+        """What this model has of this node's memory, with all that is free."""
+        part = layout.part(self.me, self._spec.digest)
+        return layout.free_bytes.get(self.me, 0) + (part.size_bytes if part else 0)
 
     def _stand_s(self) -> float:
         """How long a step stands before it is taken, so that the others can object."""
@@ -573,7 +629,7 @@ class Elector:
 
     def _release(self, task: _Task, now: float) -> list[Effect]:
         """Begin to leave, if the plan still says so. Where the model is to go on answering, get holds first."""
-        if self._watch.mine is None or not self.shares or self._seat(self.held, now).layers == self.held:
+        if self._watch.mine is None or not self.shares or not self._must_leave(now):
             return self._give_up(now, self._settings.move_every_s)
         layout, goal = self._plan(self.held, now)
         staying = {part.node: part.layers for part in goal.parts & layout.parts if part.digest == self._spec.digest}
@@ -591,7 +647,7 @@ class Elector:
             if self._around.busy and (now - task.began < _YIELD_DRAIN_S or not self._watch.alike):
                 task.due = now + _LOOK_S
                 return []
-        elif self._watch.mine is not None and (not self.shares or self._seat(None, now).layers == self.held):
+        elif self._watch.mine is not None and (not self.shares or self._is_wanted_again(now)):
             return self._give_up(now, self._settings.move_every_s)
         elif self._around.busy:
             task.began = now
@@ -600,6 +656,13 @@ class Elector:
             return []
         task.phase, task.due = "dropping", NEVER
         return [Drop(task.layers, for_good=True)]
+
+    def _is_wanted_again(self, now: float) -> bool:
+        """Whether withdrawn layers are planned here again, or have made the model whole before their node got others."""
+        if self._seat(None, now).layers == self.held:
+            return True
+        _, goal = self._plan(None, now)
+        return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._gives_way(goal)
 
     def _hold(self, task: _Task, now: float) -> list[Effect]:
         """Mark the range as held. The claim expires after all peers have seen the advert."""

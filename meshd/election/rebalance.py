@@ -25,7 +25,7 @@ from functools import cached_property
 from typing import Final
 
 from meshd.election.assign import boundaries, context_of, counts, deficit, share, throughput
-from meshd.election.capacity import RUNTIME_MB, Participant, Sizes, lane_budget, sane_mb, weight_budget
+from meshd.election.capacity import Participant, Sizes, lane_budget, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
@@ -172,7 +172,7 @@ class _View:
         """Old and new fit at once; offering less needs no second worker, nor does offering more of what is loaded."""
         has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
         kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
-        both = has_bytes + new_bytes + kv_bytes + RUNTIME_MB * MB <= sane_mb(self.mine.capacity_mb) * MB
+        both = has_bytes + new_bytes + kv_bytes + self.sizes.worker_bytes <= sane_mb(self.mine.capacity_mb) * MB
         return both or self.old.covers(new) or (self.loaded.covers(new) and new.covers(self.old))
 
     def _takes_away(self, leaves: tuple[LayerRange, ...], *, beside: bool) -> bool:
@@ -261,12 +261,16 @@ class _View:
         return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
 
     def rank(self, move: Move) -> tuple[float, ...]:
-        """Among moves that pay: most for coverage, then for the target, then for speed; then the least new weight."""
+        """Among moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
+
+        Of moves into a gap, one that goes on serving the old range comes first.
+        """
         after = self.worth(move.layers)
         fresh = sum(len(part) for part in _difference(move.layers, self.old))
         aligned = sum(edge in self.edges for edge in (move.layers.start, move.layers.end))
         missing = 0 if move.why == "slow" else after.deficit
-        return -after.uncovered, -missing, self._speedup(move.layers), aligned, -fresh, -move.layers.start
+        serves_on = move.why == "gap" and move.beside
+        return -after.uncovered, serves_on, -missing, self._speedup(move.layers), aligned, -fresh, -move.layers.start
 
 
 def _could_cover(sizes: Sizes, budgets: Sequence[int]) -> bool:
