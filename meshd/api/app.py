@@ -7,6 +7,7 @@ and the memory of their bodies.
 
 from __future__ import annotations
 
+import math
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
@@ -38,6 +39,7 @@ from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
 from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
 from meshd.api.sse import stream_events
+from meshd.api.start_wait import StartWait, chain_patience_s
 from meshd.errors import MethodNotAllowed, NoOtherEntry, NotFound, StageUnavailable
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
@@ -47,7 +49,6 @@ _Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Res
 MAX_REQUESTS = 256
 MAX_EVENT_STREAMS = 32
 LOOK_S = 0.25
-_ON_ITS_WAY = ("starting", "loading", "proving")
 _KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
 TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
@@ -131,7 +132,7 @@ class App:
             Route("GET", "/v1/routing", read, room.routing),
             Route("GET", "/v1/models", read, room.models),
             Route("GET", MODEL_PATH, read, room.one_model),
-            Route("POST", "/chain", infer, self._owner(self._chain, CHAIN, chain_api.deadline_s)),
+            Route("POST", "/chain", infer, self._owner(self._chain, CHAIN, chain_patience_s)),
             Route("POST", "/v1/chat/completions", infer, self._owner(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, self._owner(self._completion, OPENAI)),
             Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),
@@ -239,14 +240,15 @@ class App:
         self,
         run: _Owned,
         dialect: Dialect,
-        deadline_s: Callable[[Fields], float | None] = lambda _fields: None,
+        deadline_s: Callable[[Fields], float | None] = lambda _fields: math.inf,
         *,
         task: str | None = "",
     ) -> Handler:
         """Return a handler that parses the body, runs or forwards the request, and counts it meanwhile.
 
-        A request with a deadline waits for a starting node, and any generation for an idle model to load. A stream
-        sends keep-alives during the wait. ``task``: the `Offer.task` that the model must have; None if any will do, unloaded.
+        Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its
+        deadline, or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives
+        during the wait. ``task``: the `Offer.task` that the model must have; None if any will do, unloaded.
         """
 
         async def handler(request: Request, writer: Writer) -> Response | None:
@@ -264,6 +266,7 @@ class App:
 
             async def answer(way_out: Writer) -> Response | None:
                 woken = await self._wake(model, None if limit_s is None else limit_s - request.waited_s)
+                start = StartWait()
                 while True:
                     asked, meant = request.later(trio.current_time() - began), self._lookup.meant(woken)
                     left_s = None if limit_s is None else limit_s - asked.waited_s
@@ -278,12 +281,7 @@ class App:
                     try:
                         return await self._pass_on(self._in_full(asked, fields, meant), way_out, meant, left_s)
                     except (NoOtherEntry, StageUnavailable):
-                        if (
-                            request.passed_on
-                            or not left_s
-                            or left_s < 0.0
-                            or (local or self._lookup.first).facts().state not in _ON_ITS_WAY
-                        ):
+                        if request.passed_on or not start.goes_on(self._lookup, local, left_s, trio.current_time()):
                             raise
                     await trio.sleep(LOOK_S)
 
@@ -319,6 +317,8 @@ class App:
         if self._node.pass_on is None or request.passed_on:
             raise not_ready(local)
         passed = replace(request, passed_on=True)
+        if deadline_s == math.inf:
+            deadline_s = None
         try:
             return await self._node.pass_on(passed, writer, digest=digest, deadline_s=deadline_s)
         except NoOtherEntry:
@@ -373,12 +373,12 @@ class App:
             and not (await self._lookup.card(model)).hive.whole
         ):
             return {"done_reason": "unload"}
-        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, None))
+        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, math.inf))
         self._lookup.digest_of(model)  # raises unless the model is served
         local = self._lookup.local(model)
         if local is not None and (keep_s != 0 or self._lookup.named(model)[0].whole):
             with self._owned.share(tenant, 1):
-                async with local.using(keep_s, None):
+                async with local.using(keep_s, math.inf):
                     pass
         return {"done_reason": "unload"} if keep_s == 0 else {}
 

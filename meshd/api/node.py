@@ -112,6 +112,7 @@ class ApiModel(Protocol):
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
         """Keep the model loaded for a request and ``keep_s`` beyond. If it is idle, wait until the room has loaded it.
 
+        With an infinite ``deadline_s``, wait for every load of its layers that advances.
         Raises DeadlineExceeded, StageUnavailable, and NotReady if an operator unloads it meanwhile.
         """
         ...

@@ -5,20 +5,20 @@ Names are always labels, unique in the room. ``nodes`` counts live members, with
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from meshd.api.coverage import hive_of, present_members, room_digest, view_of
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.chain.context import best_route
 from meshd.directory import Directory, Member
-from meshd.doctor.layers import absent, arriving, summary
+from meshd.doctor.layers import SHARING_OUT, absent, arriving, summary
 from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.routing.gone import gone_holders, gone_json
 from meshd.routing.splits import can_split
-from meshd.vocabulary import MB, Advert, Endpoint, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
+from meshd.vocabulary import MB, Advert, Demand, Endpoint, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 
 
 def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> dict[str, Any]:
@@ -70,7 +70,16 @@ def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, di
     }
     document["arriving"] = arriving({"missing": document["missing"], "loading": _coming(serving)})
     gaps = [] if hive.idle else [LayerRange(*gap) for gap in absent(document)]
-    return {**document, "summary": summary(document), **gone_json(gone_holders(directory, hive.digest, gaps))}
+    is_own = spec is not None and spec.digest == hive.digest
+    awaits_plan = is_own and bool(gaps) and not document["arriving"] and facts.state == "starting"
+    words = SHARING_OUT if awaits_plan or (hive.idle and is_awaited(serving)) else summary(document)
+    return {**document, "summary": words, **gone_json(gone_holders(directory, hive.digest, gaps))}
+
+
+def is_awaited(members: Iterable[Member]) -> bool:
+    """Whether a request or an operator waits for the model on which these members are focused."""
+    residences = (member.advert.offer.residence for member in members)
+    return any(residence is not None and residence.demand >= Demand.WAITING for residence in residences)
 
 
 def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from meshd.doctor.finding import Document, Documents, Finding, at, shell, span
 from meshd.vocabulary import BARRED, stored_name
 
+SHARING_OUT: Final = "loading: the devices are sharing its layers out"
 _FOR_WEIGHTS: Final = 0.8  # of a node's capacity, at the default --kv-reserve
 
 
@@ -156,6 +157,8 @@ def loading_words(part: Document) -> str:
 
 def summary(hive: Document) -> str:
     """Return the room's ``status`` text, but without reporting idle or loading layers as broken."""
+    if "summary" in hive:
+        return str(hive["summary"])
     if hive.get("idle"):
         return "idle: the next request loads it"
     if not (parts := arriving(hive)):

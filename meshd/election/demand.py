@@ -35,8 +35,19 @@ class ModelUsage:
         self._busy_until = self._numbered_at = -math.inf
         self._pause_s = 0.0  # between its last two requests, if it stayed busy in between
         self._by_client = False  # its last use was a request, so the time since then is a client's pause
+        self._expiry_ordered = False
         self.asked = False  # somebody told the room to serve it, and it is not covered yet
         self.dormant = False  # it is only listed, and nobody has used it since
+
+    @property
+    def expires(self) -> bool:
+        """Whether a keep-alive counts even on a node that has no other model: by an order, here or at the last use's entry."""
+        return self._expiry_ordered or self._newest.keep_s is not None
+
+    def keep(self, keep_s: float, now: float) -> None:
+        """An operator gives the model a keep-alive."""
+        self._expiry_ordered = True
+        self.ended(keep_s, now)
 
     def ask(self) -> None:
         """The model was just asked for: it waits for memory as a request does."""

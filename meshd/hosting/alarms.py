@@ -6,6 +6,7 @@ forming are not logged.
 
 from __future__ import annotations
 
+from meshd.chain.replicas import arriving
 from meshd.chain.request import HopReport
 from meshd.directory import Directory, Member, Roster
 from meshd.eventlog import EventLog
@@ -40,21 +41,25 @@ class GapWatch:
         self._version, self._digest = directory.version, spec.digest
         held = [member.advert.offer.layers for member in directory.holders(spec.digest)]
         gaps = missing((layers for layers in held if layers is not None), LayerRange(0, spec.num_layers))
-        self._log_gaps(gaps, spec)
+        self._log_gaps(directory, gaps, spec)
         self._gaps = gaps
         self.was_whole = self.was_whole or not gaps
 
-    def _log_gaps(self, gaps: list[LayerRange], spec: ModelSpec) -> None:
+    def _log_gaps(self, directory: Directory, gaps: list[LayerRange], spec: ModelSpec) -> None:
         if self._log is None or not self.was_whole or gaps == self._gaps:
             return
         if not gaps:
             self._log.emit("covered", text=f"every layer of {spec.name} has a replica again", model=spec.name)
             return
         ranges = ", ".join(map(str, gaps))
+        if arriving(directory, spec.digest, gaps) is None:
+            advice = "unless the others have the memory to take them over, start a device that holds them"
+        else:
+            advice = "they are being loaded"
         self._log.emit(
             "gap_critical",
             level="error",
-            text=f"no replica of layers {ranges} of {spec.name} is left: start a device that holds them",
+            text=f"no replica of layers {ranges} of {spec.name} is left: {advice}",
             model=spec.name,
             missing=[gap.json() for gap in gaps],
         )

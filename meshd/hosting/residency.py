@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
+from meshd.chain.replicas import arriving, undecided
 from meshd.config import Config
-from meshd.directory import Directory, Roster
+from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
 from meshd.election.elector import ReplicaState
-from meshd.election.layout import EMPTY, layout_of, working
+from meshd.election.layout import EMPTY, is_exclusive, layout_of, working
 from meshd.election.outlook import Outlook
 from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hosting.host import ModelHost
@@ -26,12 +27,13 @@ from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.replica import NodeMemory, Replica
 from meshd.hosting.tokenizers import tokenizers_needed
 from meshd.routing.candidates import missing
-from meshd.vocabulary import Demand, LayerRange, Residence
+from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 
 LOOK_S: Final = 0.25
 HURRY_S: Final = 0.1  # between looks while a request waits
 SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
 WAIT_S: Final = 150.0  # without progress of any load; another model may have its turn first
+ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
 
 
 @dataclass(slots=True)
@@ -45,7 +47,10 @@ class _Resident:
 
 
 class ResidencyService:
-    """Run it in a nursery. ``free_bytes`` goes into the advert."""
+    """Run it in a nursery. ``free_bytes`` goes into the advert.
+
+    ``others_join`` says of a digest whether nodes that do not offer the model yet are about to.
+    """
 
     def __init__(self, roster: Roster, *, config: Config, hosts: ModelHosts, memory: NodeMemory) -> None:
         self._roster, self._config, self._hosts, self._memory = roster, config, hosts, memory
@@ -56,8 +61,11 @@ class ResidencyService:
         self._views: dict[str, Directory] = {}
         self._layout = EMPTY  # as the adverts in these views show it
         self._shown: object = None
+        self._too_large: set[str] = set()  # digests
         self.free_bytes: int | None = None
+        self.others_join: Callable[[str], bool] = lambda _digest: False
         roster.changed.subscribe(self._on_directory)
+        hosts.changed.subscribe(lambda: self._on_directory(roster.directory))
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -84,7 +92,7 @@ class ResidencyService:
 
     def too_large(self, host: ModelHost) -> bool:
         """Whether the room cannot cover the model, even if all others make room. Known only while some node shares."""
-        return self._listened(host) and host.digest not in self._outlook.contexts
+        return self._listened(host) and host.digest in self._too_large
 
     def why_empty(self, host: ModelHost) -> str:
         """Why no layers of the model are assigned to this node; "" if some are, or may be soon."""
@@ -93,9 +101,11 @@ class ResidencyService:
         if self._outlook.goal.part(self._roster.self_id, host.digest) is not None:
             return ""
         if host.digest in self._outlook.idle:
-            return f"{host.name} is idle; the next request loads it"
+            return "" if host.digest in self._waiting() else f"{host.name} is idle; the next request loads it"
         if self.too_large(host):
             return f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+        if host.digest not in self._outlook.contexts:
+            return ""  # the plan has yet to hear from some node
         return f"other nodes hold {host.name}"
 
     def _listened(self, host: ModelHost) -> bool:
@@ -110,43 +120,58 @@ class ResidencyService:
         with host.working():
             host.usage.began(trio.current_time())
             try:
-                if self._needed.is_set() and self._awaited(host):
-                    await self._wait(host, math.inf if deadline_s is None else deadline_s)
+                if self._awaited(host, deadline_s, may_elect=True):
+                    await self._wait(host, deadline_s)
                 yield
             finally:
                 host.usage.running -= 1
                 host.usage.ended(keep_s, trio.current_time())
 
-    async def _wait(self, host: ModelHost, deadline_s: float) -> None:
+    async def _wait(self, host: ModelHost, deadline_s: float | None) -> None:
         began = progressed_at = trio.current_time()
-        best: dict[tuple[str, str, str], float] = {}
+        best: dict[tuple[str, str, LayerRange, str], float] = {}
         host.usage.waiting.append(began)
         self._asked_for.set()
         try:
-            while gaps := self._awaited(host):
+            while gaps := self._awaited(host, deadline_s, may_elect=trio.current_time() - progressed_at < ELECTION_S):
                 now = trio.current_time()
                 loads = {
-                    (member.node_id, offer.digest, offer.loading.stage): offer.loading.progress
+                    (member.node_id, offer.digest, offer.loading.layers, offer.loading.stage): offer.loading.progress
                     for member in working(self._roster.directory)
                     for offer in member.advert.offers
                     if offer.loading is not None
                 }
                 if ahead := {key: progress for key, progress in loads.items() if progress > best.get(key, -1.0)}:
                     best, progressed_at = best | ahead, now
-                if now - began >= deadline_s:
+                if deadline_s is not None and now - began >= deadline_s:
                     raise DeadlineExceeded(f"the request's deadline came while it waited for {host.name} to load")
                 if now - progressed_at >= WAIT_S:
-                    why = f"{host.name} did not load in {WAIT_S:g} s; `meshd ps` shows what holds the memory"
+                    why = f"{host.name} has not advanced for {WAIT_S:g} s; `meshd ps` shows what holds the memory"
                     raise StageUnavailable(gaps, why=why)
                 await trio.sleep(HURRY_S)
         finally:
             host.usage.waiting.remove(began)
 
-    def _awaited(self, host: ModelHost) -> list[LayerRange]:
-        """The missing layers, if they can come. The chain reports those that cannot."""
+    def _awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
+        """The missing layers, if they can come. The chain reports those that cannot, and itself waits for a deadline."""
+        waits_for_loads = deadline_s == math.inf
+        if self.too_large(host) or not (self._needed.is_set() or waits_for_loads):
+            return []
+        gaps = _gaps(host)
+        if not gaps or self._is_planned(host):
+            return gaps
+        if not waits_for_loads or (spec := host.served.spec) is None:
+            return []
+        directory = host.roster.directory
+        some_load = any(member.advert.offer.loading for member in working(directory))
+        is_forming = may_elect and (some_load or undecided(directory, spec))
+        return gaps if is_forming or arriving(directory, spec.digest, gaps) is not None else []
+
+    def _is_planned(self, host: ModelHost) -> bool:
+        """Whether the plan gives the model its memory, or may yet."""
         model = self._layout.model(host.digest)
         on_demand = model is not None and bool(model.nodes)
-        return _gaps(host) if not self._listened(host) or (on_demand and not self.too_large(host)) else []
+        return self._needed.is_set() and (on_demand or not self._listened(host))
 
     # --- the loop -----------------------------------------------------------------------------------------------------
 
@@ -218,12 +243,18 @@ class ResidencyService:
             footprints = {each.host.digest: each.replica.footprint for each in residents}
             self._layout, self._views = layout_of(self._roster.directory, views, footprints), views
         self._outlook.see(self._layout, now)
+        self._too_large = set(filter(self._has_heard_all, views.keys() - self._outlook.contexts.keys()))
         goal = self._outlook.goal.of_node(me)
         for resident in residents:
             host, replica = resident.host, resident.replica
             replica.see(self._outlook.layout, asked=host.usage.asked)
             if self.shares and replica.election is not None and goal.get(host.digest) != replica.assigned:
                 replica.election.reconsider()
+
+    def _has_heard_all(self, digest: str) -> bool:
+        """Whether the plan knows all the memory that a model can get."""
+        members = working(self._roster.directory)
+        return not (self.others_join(digest) or any(_is_changing(member, digest) for member in members))
 
     def _show(self, residents: list[_Resident], now: float) -> None:
         self.free_bytes = self._memory.free_bytes if self.shares else None
@@ -260,10 +291,26 @@ class ResidencyService:
 
 
 def _unsettled(host: ModelHost) -> bool:
-    """Whether a model is only listed, or waits for enough devices: it was just asked for, or a better cut may come with them."""
+    """Whether a model may still be moved: it is only listed, was just asked for, has a keep-alive, or awaits a better cut."""
     replica = host.serving.replica
     awaits_cut = not host.gaps.was_whole and replica is not None and replica.cramped
-    return host.usage.dormant or host.usage.asked or awaits_cut
+    return host.usage.dormant or host.usage.asked or host.usage.expires or awaits_cut
+
+
+def _is_changing(member: Member, digest: str) -> bool:
+    """Whether a node of this model has memory that the plan cannot count now, but soon."""
+    advert = member.advert
+    if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
+        return False
+    if advert.free_bytes is None or member.state is NodeStatus.SUSPECT:
+        return True
+    for offer in advert.offers:
+        if offer.residence is None:  # the node has only just found that model
+            return True
+        can_hold = advert.focused(offer.digest).capability.capacity_mb > 0
+        if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:
+            return True  # that model is being unloaded
+    return False
 
 
 def _gaps(host: ModelHost) -> list[LayerRange]:

@@ -83,8 +83,13 @@ class ServingService:
     @property
     def reason(self) -> str:
         """Why this node serves nothing; "" if no reason is known."""
-        election = self.replica.election if self.replica else None
+        election = self.replica.election if self.replica and not self.starting else None
         return self.refusal or self._trouble or self.lacking or (election.reason if election else "")
+
+    @property
+    def starting(self) -> bool:
+        """Whether the model is here, and the first start of its tokenizer is under way."""
+        return self.served.local is not None and not self._found.is_set()
 
     @property
     def lacking(self) -> str:
@@ -164,8 +169,6 @@ class ServingService:
                 busy=self._busy,
             )
             with self._memory.shared_with(replica):
-                if self._config.layers is None:  # the election may make this node a mere entry, which is ready at once
-                    await self._found.wait()
                 self.served.changed.emit()
                 await self._elect(nursery, served, replica)
 
@@ -294,6 +297,7 @@ class ServingService:
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Stay an entry until the engine is installed (`engine_supply`)."""
+        await self._found.wait()
         self._log.emit("failed", level="warning", reason=self.lacking)
         while self.lacking:
             await trio.sleep(LOOK_S)
@@ -344,6 +348,7 @@ class ServingService:
             self.pull = model.progress_in(line) or self.pull
             self._log.emit("pull", text=line)
 
+        self.pull = "download", 0.0
         try:
             await model.fetch(name, self._config, on_line, layers)
         finally:

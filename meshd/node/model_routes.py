@@ -9,6 +9,7 @@ from typing import Any, Final
 import trio
 
 from meshd.api.app import Route
+from meshd.api.body import read_keep_alive
 from meshd.api.fields import Fields, read_json
 from meshd.api.guards import Right
 from meshd.api.message import Request, Response, Writer, dump_json, json_response
@@ -41,6 +42,7 @@ class ModelRoutes:
             Route("GET", "/mesh/models", Right.READ, self._list),
             Route("POST", "/admin/load", Right.ADMIN, self._load),
             Route("POST", "/admin/unload", Right.ADMIN, self._unload),
+            Route("POST", "/admin/keep-alive", Right.ADMIN, self._keep_alive),
             Route("POST", "/api/pull", Right.ADMIN, self._pull),
             Route("DELETE", "/api/delete", Right.ADMIN, self._delete),
             Route("POST", "/api/copy", Right.ADMIN, self._copy),
@@ -73,6 +75,17 @@ class ModelRoutes:
         if (host := self._hosts.find(model.partition(",")[0])) is not None:
             self._follower.stop(host)
         return json_response({"model": await self._hosts.unload(model)})
+
+    async def _keep_alive(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        model = _name(fields, "model")
+        if (keep_s := read_keep_alive(fields, strict=True)) is None:
+            raise CallerError('keep_alive must be a time, as in {"keep_alive": "5m"}', param="keep_alive")
+        if (host := self._hosts.find(model)) is None:
+            raise ModelNotFound(f"this node does not serve {model[:200]!r}", param="model")
+        host.usage.keep(keep_s, trio.current_time())
+        self._hosts.changed.emit()
+        return json_response({"model": host.name})
 
     # --- Ollama -------------------------------------------------------------------------------------------------------
 

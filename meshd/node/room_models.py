@@ -11,9 +11,10 @@ import trio
 from msgspec import structs
 
 from meshd.api import views
-from meshd.api.coverage import view_of
+from meshd.api.coverage import present_members, view_of
 from meshd.chain.context import advertised_context
 from meshd.config import Config
+from meshd.directory import Member
 from meshd.doctor.layers import absent, arriving
 from meshd.errors import DeadlineExceeded, NotReady
 from meshd.hosting.list_editor import ListEditor
@@ -65,6 +66,7 @@ class RoomModels:
         self._used_at: dict[str, float] = {}
         self._typed: dict[str, str] = {}
         node.left_out = self.left_out
+        node.residency.others_join = self._others_join
 
     async def known(self) -> Sequence[KnownModel]:
         await self._follower.look()
@@ -139,7 +141,8 @@ class RoomModels:
         if hive["min_replicas"] and taken:
             return Standing("ready", hive["min_replicas"], taken=True)
         if hive["idle"]:
-            return Standing("idle", taken=taken)
+            awaits_its_turn = views.is_awaited(present_members(view[0].focused(known.digest)))
+            return Standing("loading", progress=0.0, taken=taken) if awaits_its_turn else Standing("idle", taken=taken)
         coming, gaps = arriving(hive), absent(hive)
         missing = sum(end - start for start, end in gaps)
         missing += sum((1 - part["progress"]) * (part["layers"][1] - part["layers"][0]) for part in coming)
@@ -161,16 +164,28 @@ class RoomModels:
             record.model.digest == known.digest for record in self._follower.chosen()
         )
 
+    def _able(self, digest: str, left_out: dict[str, str]) -> list[Member]:
+        """The nodes that take part in a listed model, or are about to."""
+        directory = self._node.directory()
+        members = [member.focused(digest) for member, _ in self._room.reports()]
+        return [each for each in members if directory.label(each.node_id) not in left_out and not each.advert.draining]
+
+    def _others_join(self, digest: str) -> bool:
+        left_out = self.left_out(digest)
+        return left_out is not None and any(each.advert.offer.digest != digest for each in self._able(digest, left_out))
+
     def _shortage(self, known: KnownModel, left_out: dict[str, str]) -> str:
         """Why the nodes that take part cannot hold a model; "" if they may."""
-        directory = self._node.directory()
-        members = [member.focused(known.digest) for member, _ in self._room.reports()]
-        able = [each for each in members if directory.label(each.node_id) not in left_out and not each.advert.draining]
+        able = self._able(known.digest, left_out)
+        if self._node.leaving or self._node.directory().me is None:
+            return ""  # it may only be restarting
+        if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
+            return ""  # a node that has unloaded its last model shows its memory with the next one
         holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
         short_mb = math.ceil(known.size_bytes / MB - holds_mb)
         # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
-        host, all_heard = self._follower.host_of(known), all(each.advert.offer.digest == known.digest for each in able)
-        if short_mb <= 0 and not (all_heard and host is not None and self._node.residency.too_large(host)):
+        host = self._follower.host_of(known)
+        if short_mb <= 0 and not (host is not None and self._node.residency.too_large(host)):
             return ""
         others = "".join(f". {name} takes no part: {why}" for name, why in left_out.items())
         if not able:

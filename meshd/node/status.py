@@ -104,6 +104,7 @@ class ThisNode:
         self._yielding = yielding
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
+        self.leaving = False  # its run ends, for good or for a restart
         self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
         self._clones = CloneWatch(log)
         self._unadvertised: list[str] = []
@@ -147,6 +148,10 @@ class ThisNode:
     async def drain(self) -> None:
         self.draining.order()
         self._advertise()
+
+    async def leave(self) -> None:
+        self.leaving = True
+        await self.drain()
 
     async def resume(self) -> None:
         self.draining.resume()
@@ -206,13 +211,16 @@ class ThisNode:
         return replace(health, copies_behind=sum(host.copies.behind for host in self._hosts))
 
     def _state(self, host: ModelHost) -> tuple[str, str]:
-        why = host.serving.reason or self.residency.why_empty(host)
+        starting = host.serving.starting
+        why = host.serving.reason or ("" if starting else self.residency.why_empty(host))
+        pinned = host.config.layers is not None and why != GAVE_MEMORY_BACK
+        awaits_plan = self.residency.shares and not why
         return state_of(
             host.served.stage,
             draining=self.draining.reason or ("being unloaded" if host.closing else ""),
             named=host.config.model is not None,
             found=host.served.local is not None,
-            pinned=(host.config.layers is not None and why != GAVE_MEMORY_BACK) or (self.residency.shares and not why),
+            pinned=pinned or awaits_plan or starting,
             why=why,
         )
 
@@ -270,7 +278,8 @@ LOOKING: Final = "the model is not here: looking for it among the neighbours"  #
 def state_of(held: StageState, *, draining: str, named: bool, found: bool, pinned: bool, why: str) -> tuple[str, str]:
     """Return (state, reason) for ``/status``.
 
-    ``draining``: the drain reason or ""; ``named``: a model is configured; ``found``: it is here; ``pinned``: layers are set.
+    ``draining``: the drain reason or ""; ``named``: a model is configured; ``found``: it is here; ``pinned``: layers are set,
+    or it is too early to say that there will be none.
     """
     if draining:
         return "draining", draining

@@ -116,7 +116,7 @@ function statusOf({ hive, status }, devices) {
     return { kind: "loading", label: stageLabel(stage), text, progress };
   }
   if (hive.arriving.length) return { kind: "loading", label: "Loading", text, progress: loadedShare(hive) };
-  if (hive.idle) return IDLE;
+  if (hive.idle && node.state !== "starting") return IDLE;
   if (["starting", "loading", "proving"].includes(node.state)) {
     return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
   }
