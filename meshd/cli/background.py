@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,9 +25,13 @@ from meshd.identity import node_key
 from meshd.identity.state_folder import ADDRESS_FILE, LOG_BYTES, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.models.store import ModelStore
 from meshd.system.python import module_command
+from meshd.system.work_limit import WorkLimit
+from meshd.upgrade import trial
 from meshd.vocabulary import HTTP_PORT, Endpoint
 
-START_S: Final = 60.0  # a Raspberry Pi compiles the daemon's modules at its first start
+START_S: Final = (
+    60.0  # of computing, or of standing still: a Raspberry Pi compiles the daemon's modules at its first start
+)
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
 _PLAIN_FILE: Final = "background"  # the process of a node that was started here without flags
@@ -103,10 +108,10 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
     settings(state, flags)  # report a wrong setting as wrong usage
     before = _address(state)
     child = _spawn(state, flags)
-    give_up = time.monotonic() + START_S
+    limit = WorkLimit(START_S, partial(system.processor_s, child.pid), time.monotonic())
     # Testing the lock takes it for a moment, which could turn the child away. So wait for its address first.
     while child.poll() is None and _address(state) == before:
-        if time.monotonic() >= give_up:
+        if limit.is_over(time.monotonic()):
             child.kill()
             child.wait()
             raise LocalError(f"the node did not start within {START_S:g} s: see {state / LOG_FILE}")
@@ -140,13 +145,14 @@ def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
 
 def stop(state: Path) -> bool:
     """End the folder's node gracefully and wait for that. Returns False if none runs."""
-    pid = holder_of(state)
+    watcher = trial.watcher_of(state)  # of an upgrade: it ends the node on trial, and then itself
+    pid = watcher or holder_of(state)
     if pid is None:
         return False
-    if not _asked_to_stop(state, pid):
+    if watcher or not _asked_to_stop(state, pid):
         _signal(pid)
     give_up = time.monotonic() + STOP_S
-    while holder_of(state) == pid:
+    while pid in (holder_of(state), trial.watcher_of(state)):
         if time.monotonic() >= give_up:
             raise LocalError(f"the node has not ended after {STOP_S:g} s: kill process {pid}")
         time.sleep(_POLL_S)

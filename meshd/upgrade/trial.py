@@ -1,7 +1,7 @@
 """The trial of a new build. It runs as a child of the old daemon, which has left the room and only watches.
 
 So the way back needs neither a supervisor nor any of the new code. The overlay's link changes only after a verdict. If the power
-fails before that, the old build starts.
+fails before that, the old build starts. The watcher holds a lock of its own, so that whoever stops the node can end it too.
 """
 
 from __future__ import annotations
@@ -13,20 +13,24 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.identity.state_folder import ADDRESS_FILE
+from meshd.errors import StateError
+from meshd.identity.state_folder import ADDRESS_FILE, StateFolder, holder_of
 from meshd.install import bootstrap, overlay, shell
 from meshd.install.services.keepalive import STOP_S
 from meshd.system.python import module_command
+from meshd.system.work_limit import WorkLimit
 
 VARIABLE: Final = "_MESHD_TRIAL"  # the path of the file for the verdict
 KEPT, REFUSED = "kept", "refused"
 LISTEN_S: Final = 60.0  # its modules are compiled already
 HAND_OVER_S: Final = 600.0  # for the answers that run when a node restarts
 _POLL_S: Final = 0.1
+_WATCHER_FOLDER: Final = "trial"  # has only the lock
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,17 @@ class BuildTrial:
 
 class TrialStopped(Exception):
     """A stop signal came during the trial."""
+
+
+def watcher_of(state: Path) -> str | None:
+    """The pid of the process that watches a trial in this state folder, and would start the node again."""
+    return holder_of(state / _WATCHER_FOLDER)
+
+
+def stop_watcher(state: Path) -> None:
+    """Have a running trial end without a further start of the node."""
+    if (pid := watcher_of(state)) is not None and pid.isdigit():
+        system.ask_to_stop(int(pid))
 
 
 def run(
@@ -54,17 +69,21 @@ def run(
     handlers = {number: signal.signal(number, lambda each, _: signals.append(each)) for number in system.STOP_SIGNALS}
     before, began = shell.read(state / ADDRESS_FILE), time.monotonic()
 
-    def overdue() -> str:
+    def overdue(start: WorkLimit) -> str:
         passed_s = time.monotonic() - began
-        if passed_s > LISTEN_S and shell.read(state / ADDRESS_FILE) == before:
+        if shell.read(state / ADDRESS_FILE) == before and start.is_over(time.monotonic()):
             return f"it did not start within {LISTEN_S:g} s"
         if passed_s > trial.limit_s + (HAND_OVER_S if verdict.exists() else 0):
             return f"it was not confirmed within {trial.limit_s:g} s"
         return "stopped" if signals else ""
 
     try:
-        with subprocess.Popen(command, env={**variables, VARIABLE: str(verdict)}, pass_fds=sockets) as child:  # noqa: S603
-            if failure := _watch(child, overdue, alive):
+        with (
+            StateFolder(state / _WATCHER_FOLDER),
+            subprocess.Popen(command, env={**variables, VARIABLE: str(verdict)}, pass_fds=sockets) as child,  # noqa: S603
+        ):
+            start = WorkLimit(LISTEN_S, partial(system.processor_s, child.pid), began)
+            if failure := _watch(child, partial(overdue, start), alive):
                 system.ask_to_stop(child.pid)
                 give_up = time.monotonic() + STOP_S / 2
                 if _watch(child, lambda: "hangs" if time.monotonic() > give_up else "", alive):
@@ -73,7 +92,7 @@ def run(
             bootstrap.switch(overlay.link_of(state), trial.place)
         else:
             failure = failure or ("it was refused" if verdict.exists() else f"it ended with status {child.returncode}")
-    except OSError as error:
+    except (OSError, StateError) as error:
         failure = str(error)
     finally:
         for number, handler in handlers.items():

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import subprocess
 import sys
 from unittest.mock import Mock
 
@@ -10,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.cli import invite
+from meshd.cli import background, invite
 from meshd.cli.upgrade import Rollout
 from meshd.config import Config, as_given
 from meshd.errors import UsageError
@@ -20,6 +21,7 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.links.codec import pack
 from meshd.upgrade import builds, consent, mailbox, trial
 from meshd.upgrade.messages import AskBuild, BuildWheel, NodeBuild
+from tests.rooms import until
 
 ADA, BOB = "a" * 32, "b" * 32
 FILES = {"meshd/__init__.py": b"", "meshd/api/a.js": b"1"}
@@ -118,6 +120,31 @@ def test_only_a_verdict_and_a_clean_end_keep_a_build(tmp_path, monkeypatch, scri
     found = trial.run(trial.BuildTrial(place, limit_s), tmp_path, [], sockets=(), alive=lambda: None)
     assert (failure in found, bool(found)) == (True, bool(failure))
     assert place.exists() == os.path.lexists(overlay.link_of(tmp_path)) == (not failure)
+
+
+WATCHER = """
+import pathlib, sys
+from meshd.upgrade import trial
+state, place = map(pathlib.Path, sys.argv[1:])
+try:
+    print("back, as", trial.run(trial.BuildTrial(place, 600), state, [], sockets=(), alive=lambda: None))
+except trial.TrialStopped:
+    print("stopped")
+"""
+
+
+@pytest.mark.parametrize("stop", [background.stop, trial.stop_watcher], ids=["meshd stop", "an order to the build"])
+def test_a_node_that_is_stopped_during_a_trial_stays_stopped(tmp_path, stop):
+    python = overlay.python_of(place := bootstrap.new_place(overlay.link_of(tmp_path)))
+    python.parent.mkdir(parents=True)
+    python.write_text("#!/bin/sh\nexec sleep 600\n")
+    python.chmod(0o755)
+    command = [sys.executable, "-c", WATCHER, tmp_path, place]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watcher:
+        until(lambda: trial.watcher_of(tmp_path) == str(watcher.pid), "the trial runs")
+        stop(tmp_path)
+        assert watcher.stdout.read() == "stopped\n"
+    assert not place.exists()
 
 
 def test_commands_run_no_build_that_a_sandboxed_service_has_written(tmp_path, monkeypatch):
