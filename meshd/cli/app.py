@@ -15,6 +15,7 @@ from meshd.cli import (
     bench,
     cache,
     control,
+    copy,
     dashboard,
     demo,
     doctor,
@@ -39,6 +40,7 @@ from meshd.cli import (
     verify,
 )
 from meshd.cli.help import GroupedHelp
+from meshd.cli.reach import REMOVING_A_DEVICE
 from meshd.errors import UsageError
 
 _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
@@ -50,6 +52,10 @@ _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent
     "create": "meshd pull FILE",
     "unload": "meshd stop MODEL",
     "nodes": "meshd peers",
+    "devices": "meshd peers",
+    "copy": "meshd cp SOURCE DESTINATION",
+    **dict.fromkeys(("remove", "delete", "del"), f"meshd rm MODEL for a model. {REMOVING_A_DEVICE}"),
+    **dict.fromkeys(("kick", "evict", "forget", "ban"), f"meshd leave. {REMOVING_A_DEVICE}"),
 }
 
 app = typer.Typer(
@@ -121,6 +127,7 @@ app.command("wait", short_help="Wait until the room is ready.")(control.wait)
 app.command("pull", short_help="Download a model, or import a file.")(pull.pull)
 app.command("models")(list_models.models)
 app.command("rm")(rm.remove)
+app.command("cp", short_help="Give a model a second name.")(copy.copy)
 app.command("verify", short_help="Hash the stored models, and repair them.")(verify.verify)
 app.command("cache", short_help="Show or erase the conversations on the disk.")(cache.cache)
 app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(qspec.qspec)
@@ -147,18 +154,24 @@ def _as_flags(argv: Sequence[str]) -> list[str]:
     return [re.sub(r"^-(?=[a-z][a-z_-]+(=|$))", "--", word) for word in words[:end]] + words[end:]
 
 
-def _cure(message: str, takes: Collection[str]) -> str:
+def _cure(command: str, message: str, takes: Collection[str]) -> str:
     """Return a hint for an unknown command or extra argument. ``takes``: the command's flags and positional arguments."""
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
+    if re.search(r"^No such option\W+--url\b", message) and "--state-dir" in takes:
+        return ": it works on the files of this device, so run it there; a node is given as --state-dir DIR"
     found = re.search(r"unexpected extra argument.*? \((.+)\)$", message)
-    if found is None:
-        return ""
-    if re.search(r"://|^\S+:\d+$", found[1]):
+    return _cure_for_argument(command, found[1], takes) if found else ""
+
+
+def _cure_for_argument(command: str, extra: str, takes: Collection[str]) -> str:
+    if command == "meshd leave":
+        return f": it takes this device out of its room. {REMOVING_A_DEVICE}"
+    if re.search(r"://|^\S+:\d+$", extra):
         return ": an address is given as --url ADDRESS"
     if all(name.startswith("-") for name in takes):
-        return ": it takes flags only; a node is given as --url ADDRESS"
+        return f": it takes flags only; a node is given as {'--url ADDRESS' if '--url' in takes else '--state-dir DIR'}"
     return ": put text with spaces into quotes" + (", and give a model as --model NAME" if "--model" in takes else "")
 
 
@@ -180,7 +193,9 @@ def run_app(argv: list[str]) -> int:
             return 2
         context = getattr(wrong, "ctx", None)
         command = context.command_path if context else "meshd"
-        cure = _cure(message, [name for param in context.command.params for name in param.opts] if context else [])
+        cure = _cure(
+            command, message, [name for param in context.command.params for name in param.opts] if context else []
+        )
         message, _, near = message.rstrip(".").partition(". Did you mean ")
         if near and not cure:
             raise UsageError(f"{message}; did you mean {near}") from None

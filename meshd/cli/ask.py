@@ -9,12 +9,13 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli import own_node
-from meshd.cli.common import Url, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
+from meshd.cli import own_node, waiting
+from meshd.cli.common import NodeUrl, StateDir, connect_with_fallbacks, state_dir, stdin_text, styled, text_of, typed
 from meshd.cli.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
 from meshd.cli.failure import tell
 from meshd.cli.pictures import sees, with_pictures
@@ -60,7 +61,8 @@ def ask(
         list[str],
         typer.Argument(metavar="PROMPT", help="The question, which may name picture files; - reads standard input."),
     ],
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     max_tokens: MaxTokens = ASK_TOKENS,
     temperature: Temperature = 0.0,
     system: System = None,
@@ -78,14 +80,15 @@ def ask(
         raise UsageError("--system is a message of the chat template, which --raw leaves out")
     body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     start = opening(system)
-    room, first = _connect(url)
+    room, first = _connect(url, state)
+    model = model or first
     with room:
         if raw:
             body["prompt"] = text
         else:
-            content = text if prompt == "-" else with_pictures(text, partial(sees, room, model or first))
+            content = text if prompt == "-" else with_pictures(text, partial(sees, room, model))
             body["messages"] = [*start, {"role": "user", "content": content}]
-        final = _print_stream(room.stream(**body, model=model or first))
+        final = _print_stream(_explained(room.stream(**body, model=model, wait=True), room, model))
     if show_route and final is not None:
         typer.echo(route_line(final), err=True)
 
@@ -98,23 +101,24 @@ def _question(words: Sequence[str]) -> str:
 
 
 def chat(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     max_tokens: MaxTokens = 1024,
     temperature: Temperature = CHAT_TEMPERATURE,
     system: System = None,
     model: Model = None,
 ) -> None:
     """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
-    room, first = _connect(url)
+    room, first = _connect(url, state)
     with room:
         converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model or first})
 
 
-def _connect(url: Sequence[str] | None) -> tuple[Client, str | None]:
+def _connect(url: Sequence[str] | None, state: Path | None) -> tuple[Client, str | None]:
     if url:
-        return connect(url), None
-    folder = state_dir(None)
-    return connect_with_fallbacks(own_node.url_for_asking(folder) or default_url(), folder)
+        return connect(url, state), None
+    folder = state_dir(state)
+    return connect_with_fallbacks(own_node.url_for_asking(folder) or default_url(state), folder)
 
 
 def opening(system: str | None) -> list[Message]:
@@ -176,11 +180,16 @@ def reply(
     inline: bool = False,
 ) -> None:
     """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
-    final = _print_stream(_without_reasoning(room.chat(messages, said, **body)))
+    answer = room.chat(messages, said, **body, wait=True)
+    final = _print_stream(_without_reasoning(_explained(answer, room, body.get("model"))))
     if final is not None and final["finish_reason"] == "length":
         typer.echo(_why_cut(final, body["max_tokens"]), err=not inline)
     if final is not None and show_route:
         typer.echo(route_line(final), err=True)
+
+
+def _explained(answer: Generator[Piece, None, None], room: Client, model: str | None) -> Generator[Piece, None, None]:
+    return waiting.explained(answer, partial(waiting.lacking, room, model))
 
 
 def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece, None, None]:

@@ -12,16 +12,17 @@ import random
 import statistics
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 from rich.table import Table
 
-from meshd.cli.common import Json, Url, console, everybody
+from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody
 from meshd.cli.conversation import MAX_TOKENS
 from meshd.cli.reach import connect
 from meshd.client import Client
@@ -67,7 +68,8 @@ class Measured:
 
 
 def bench(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     concurrency: Annotated[str, typer.Option("--concurrency", help="Clients at once, such as 1,2,4,8.")] = "1,2,4,8",
     requests: Annotated[int, typer.Option("--requests", min=1, help="Requests of each client.")] = 3,
     max_tokens: Annotated[int, typer.Option("--max-tokens", min=2, max=MAX_TOKENS, help="Tokens of each answer.")] = 64,
@@ -75,18 +77,19 @@ def bench(
 ) -> None:
     """Measure the room: time to the first token and tokens per second, with one client and with several."""
     levels = _levels(concurrency)
-    with connect(url) as room:
+    client_of = partial(connect, url, state)
+    with client_of() as room:
         label = label_of(room.get("/mesh/peers"), room.get("/mesh/hive"))
         first = random.SystemRandom().randrange(1 << 20)  # avoid prompts cached by an earlier run
         cold = _ask(room, first, max_tokens)
-    alone = _together(url, first, 1, requests, max_tokens)
+    alone = _together(client_of, first, 1, requests, max_tokens)
     rows = [
         _row(label, "cold", 1, Measured([cold], [], cold.total_s)),
         {**_row(label, "warm", 1, alone), "failed": alone.failed},
     ]
     failures = list(alone.failures)
     for clients in levels:
-        several = alone if clients == 1 else _together(url, first + 1, clients, requests, max_tokens)
+        several = alone if clients == 1 else _together(client_of, first + 1, clients, requests, max_tokens)
         speed_up = round(several.tokens_per_s / alone.tokens_per_s, 2) if alone.tokens_per_s else None
         failures += several.failures if several is not alone else ()
         rows.append({**_row(label, "warm", clients, several), "failed": several.failed, "speed_up": speed_up})
@@ -132,7 +135,7 @@ def _ask(room: Client, number: int, max_tokens: int) -> Sample:
     return Sample(first_s, time.perf_counter() - began, len(final.get("tokens", ())), route, *guesses)
 
 
-def _together(urls: Sequence[str] | None, first: int, clients: int, requests: int, max_tokens: int) -> Measured:
+def _together(client_of: Callable[[], Client], first: int, clients: int, requests: int, max_tokens: int) -> Measured:
     """Run concurrent clients, each with its own already cached prompt.
 
     Timing runs from when all clients are ready to the last answer. Creating a client takes as long as a short answer, which would
@@ -156,7 +159,7 @@ def _together(urls: Sequence[str] | None, first: int, clients: int, requests: in
                 failures.append(error.message)
 
     with ExitStack() as held, ThreadPoolExecutor(clients) as pool:
-        rooms = [held.enter_context(connect(urls)) for _ in range(clients)]
+        rooms = [held.enter_context(client_of()) for _ in range(clients)]
         for done in [pool.submit(client, room, first + i) for i, room in enumerate(rooms)]:
             done.result()
     return Measured(samples, failures, time.perf_counter() - began[0])

@@ -65,7 +65,8 @@ def _in_room(room: Client, name: str) -> str:
         if (row := listed.get(find_model(name, listed) or "")) is None:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
         own = own_model(room.get("/status"), row["name"])
-        return row, waiting_for_listed(row, own, own and hive_of(room, row["name"])), row["state"] == "idle"
+        hive = own and hive_of(room, row["name"])
+        return row, waiting_for_listed(row, own, hive), row["state"] == "idle" or bool(hive and hive.get("idle"))
 
     row = _until_it_answers(room, name, look)
     for node in row["left_out"]:
@@ -113,7 +114,7 @@ def _pass_on_warnings(room: Client, name: str) -> None:
 def _until_it_answers(room: Client, name: str, look: Look) -> Document:
     model, idle = _wait(look)
     if idle:
-        _note(f"{name} is idle; an unused model makes room for it if need be, and returns when it is asked")
+        _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
         waking = threading.Thread(target=_wake, args=(room, name), daemon=True)
         waking.start()
         model, _ = _wait(look, waking.is_alive)

@@ -43,15 +43,6 @@ from meshd.models.names import without_host
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
 
-Url = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--url",
-        envvar="MESHD_URL",
-        metavar="URL",
-        help="The node to ask; give several, and the next one is tried. [default: this device's node]",
-    ),
-]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
 Watch = Annotated[bool, typer.Option("--watch", help="Repeat every second until Ctrl-C.")]
 StateDir = Annotated[
@@ -68,14 +59,14 @@ def _unless_state_flag(context: typer.Context, urls: list[str] | None) -> list[s
     return None if sources == ["ENVIRONMENT", "COMMANDLINE"] else urls
 
 
-NodeUrl = Annotated[  # for commands in which --state-dir also names a node
+NodeUrl = Annotated[
     list[str] | None,
     typer.Option(
         "--url",
         envvar="MESHD_URL",
         callback=_unless_state_flag,
         metavar="URL",
-        help="The node to ask. [default: the node of the state folder]",
+        help="The node to ask; give several, and the next one is tried. [default: the node of the state folder]",
     ),
 ]
 

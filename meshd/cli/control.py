@@ -8,19 +8,20 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd.cli.common import Timeout, Url
+from meshd.cli.common import NodeUrl, StateDir, Timeout
 from meshd.cli.reach import connect
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
 
 
 def drain(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     timeout: Timeout = 60.0,
 ) -> None:
     """Hand running answers to other nodes and take no new work."""
     give_up = time.monotonic() + timeout
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
         room.post("/admin/drain")
         while running := _running(room.get("/status")):
             if time.monotonic() >= give_up:
@@ -35,9 +36,9 @@ def _running(status: Mapping[str, Any]) -> str:
     return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
 
 
-def resume(url: Url = None) -> None:
+def resume(url: NodeUrl = None, state: StateDir = None) -> None:
     """Take work again after drain."""
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
         room.post("/admin/resume")
     typer.echo("taking work")
 
@@ -48,7 +49,8 @@ _REFUSED: Final = (Unauthorized.status, Forbidden.status)
 
 
 def wait(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     ready: Annotated[bool, typer.Option("--ready", help="Every layer is held by a node.")] = False,
     nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
     replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
@@ -58,7 +60,7 @@ def wait(
     give_up = time.monotonic() + timeout
     while True:
         try:
-            with connect(url, timeout_s=5) as room:
+            with connect(url, state, timeout_s=5) as room:
                 lacking = _lacking(room, ready=ready, nodes=nodes, replicas=replicas)
         except MeshdError as error:
             if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):

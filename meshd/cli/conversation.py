@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -21,8 +22,22 @@ _PARAMETERS: Final[dict[str, tuple[type[float], float, float]]] = {  # the type,
 COMMANDS: Final = f"""\
 /set system TEXT            set the system message; without TEXT, remove it
 /set parameter NAME VALUE   set one of: {", ".join(_PARAMETERS)}
+/set format json            answer in JSON, or by a JSON schema; /set noformat ends that
 /set verbose, /set quiet    show or hide each answer's route and speed
 /show system, /show parameters"""
+
+
+def response_format(given: str) -> dict[str, Any]:
+    """The request's field for Ollama's ``format``: json, or a JSON schema. Raises UsageError."""
+    if given.strip().lower() == "json":
+        return {"type": "json_object"}
+    try:
+        schema = json.loads(given)
+    except (ValueError, RecursionError):
+        schema = None
+    if not isinstance(schema, dict):
+        raise UsageError(f"the format is json, or a JSON schema in quotes, not {given[:80]!r}")
+    return {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
 
 
 class Conversation:
@@ -44,18 +59,27 @@ class Conversation:
                 return f"the system message is {'set' if text else 'removed'}"
             case ["/set", "parameter", *setting]:
                 return self._set_parameter("".join(setting).split())
+            case ["/set", "format", _] | ["/set", "noformat"] as words:
+                return self._set_format("".join(words[2:]))
             case ["/set", "verbose" | "quiet" as word]:
                 self.show_route = word == "verbose"
                 return f"route and speed are {'shown' if self.show_route else 'hidden'}"
-            case ["/show", "system"]:
-                return next((str(message["content"]) for message in self._system()), "there is no system message")
-            case ["/show", "parameters"]:
-                return "\n".join(f"{name} {self.body[name]}" for name in _PARAMETERS if self.body.get(name) is not None)
+            case ["/show", "system" | "parameters" as what]:
+                return self._show(what)
             case _:
                 return None
 
+    def _show(self, what: str) -> str:
+        if what == "system":
+            return next((str(message["content"]) for message in self._system()), "there is no system message")
+        return "\n".join(f"{name} {self.body[name]}" for name in _PARAMETERS if self.body.get(name) is not None)
+
     def _system(self) -> list[Message]:
         return [message for message in self.messages[:1] if message["role"] == "system"]
+
+    def _set_format(self, given: str) -> str:
+        self.body["response_format"] = response_format(given) if given else None
+        return f"answers are {'JSON' if given else 'free text'}"
 
     def _set_parameter(self, words: Sequence[str]) -> str:
         if len(words) != 2 or (name := words[0].replace("num_predict", "max_tokens")) not in _PARAMETERS:

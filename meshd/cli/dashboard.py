@@ -9,7 +9,7 @@ from urllib.parse import quote
 import typer
 
 from meshd.cli import own_node
-from meshd.cli.common import Url, api_key, state_dir, urls_of
+from meshd.cli.common import NodeUrl, StateDir, api_key, state_dir, urls_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import NotFound, Unauthorized
 
@@ -17,16 +17,17 @@ _ANSWER_S = 5.0
 
 
 def dashboard(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     only_print: Annotated[
         bool, typer.Option("--print", help="Print the address, with its key, and open nothing.")
     ] = False,
 ) -> None:
     """Open the dashboard in a browser, with the key if one is needed."""
-    base = urls_of(url)[0] if url else own_node.url(state_dir(None))
+    base = urls_of(url)[0] if url else own_node.url(state_dir(state), state)
     right = _keyless_right(base)
     # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
-    key = "" if right == "all" else api_key(state_dir(None))
+    key = "" if right == "all" else api_key(state_dir(state))
     if key is None and right == "none":
         raise Unauthorized(
             f"{base} asks for a key: set MESHD_API_KEY to what `meshd key show --api` prints on its device"

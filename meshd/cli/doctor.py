@@ -20,7 +20,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from meshd.cli import speed
-from meshd.cli.common import Json, Url, console
+from meshd.cli.common import Json, NodeUrl, StateDir, console
 from meshd.cli.reach import connect
 from meshd.cli.tables import headline
 from meshd.doctor.diagnosis import diagnose
@@ -35,7 +35,8 @@ _STYLE: Final = {"error": "red", "warning": "yellow"}
 
 
 def doctor(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     as_json: Json = False,
     probe: Annotated[
         bool, typer.Option("--probe/--no-probe", help="Try every peer's addresses and clock from here.")
@@ -45,7 +46,7 @@ def doctor(
 
     Exit with 0 if nothing is found, 3 if something is, 1 on failure.
     """
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
         document = room.get("/mesh/room?events=1")
     peers = document["peers"]
     documents = Documents.of(

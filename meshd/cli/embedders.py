@@ -23,12 +23,12 @@ def tasks_in(room: Client) -> dict[str, str]:
     return {name: model["task"] for model in models for name in (model["id"], *model.get("aliases", ()))}
 
 
-def use(room: Client, url: str, name: str, task: str, text: str) -> None:
+def use(room: Client, url: str, name: str, task: str, text: str, keep_alive: str | None) -> None:
     """Print the vector of ``text``, as Ollama does. Without one, say how apps use the model."""
     does, path, body = _EXAMPLES[task]
     example = f"curl {url}{path} -H 'Content-Type: application/json' -d '{json.dumps({'model': name, **body})}'"
     if text and task == "embedding":
-        typer.echo(json.dumps(room.embed([text], model=name)[0]))
+        typer.echo(json.dumps(room.embed([text], model=name, keep_alive=keep_alive)[0]))
     elif text:
         raise UsageError(f"{name} {does} and takes no question: {example}")
     else:

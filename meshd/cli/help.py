@@ -8,7 +8,7 @@ from typer.core import TyperGroup
 
 GROUPS: Final = {
     "Everyday Commands": ("run", "search", "pull", "list", "ps", "stop", "ask", "chat", "invite", "join", "status"),
-    "Model Commands": ("show", "models", "rm", "verify", "cache", "qspec"),
+    "Model Commands": ("show", "models", "cp", "rm", "verify", "cache", "qspec"),
     "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key"),
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
     "Planning and Measuring Commands": ("demo", "bench", "plan", "elect"),
@@ -21,6 +21,7 @@ EXAMPLES: Final = {
     "ps": ("ps", "ps --url http://10.0.0.11:8090"),
     "stop": ("stop smollm2-135m", "stop smollm2-135m --room", "stop"),
     "rm": ("rm smollm2-135m", "rm smollm2-135m --room"),
+    "cp": ("cp smollm2-135m gpt-3.5-turbo",),
     "ask": ("ask why is the sky blue", 'ask "Name a colour." --model smollm2-360m', "ask - < question.txt"),
     "chat": ("chat", 'chat --model smollm2-360m --system "Answer in French."'),
     "invite": ("invite", "invite --ask-only --ttl 8h", "invite --revoke"),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.doctor.finding import span
-from meshd.doctor.layers import absent, arriving
+from meshd.doctor.layers import absent, arriving, loading_words
 from meshd.models.names import find_model
 
 Document = Mapping[str, Any]
@@ -109,6 +109,21 @@ def waiting_for_listed(row: Document, own: Document | None, hive: Document | Non
         others = "".join(f". {node['name']} takes no part: {node['reason']}" for node in row["left_out"])
         return replace(waiting, patience_s=max(waiting.patience_s, 2 * ELECTION_S), error=waiting.error + others)
     return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(name))
+
+
+def awaited(name: str, row: Document | None, hive: Document | None) -> str:
+    """What a request for a model waits for; "" if the model can answer. ``row``: its entry in ``/mesh/models``."""
+    if hive is None or not hive["missing"]:
+        starts = row is not None and row["state"] == "loading"
+        return f"the devices are starting {name}" if starts else ""
+    parts = [f"layers {span(part['layers'])} of {name} are {loading_words(part)}" for part in arriving(hive)]
+    if hive.get("idle"):
+        parts.append(f"the room is making room for {name}")
+    elif gaps := absent(hive):
+        parts.append(f"no device has taken layers {', '.join(map(span, gaps))} of {name} yet")
+    if gone := hive.get("gone"):
+        parts.append(f"{', '.join(gone['names'])} held them, and went away")
+    return "; ".join(parts)
 
 
 def _stalled(name: str) -> str:

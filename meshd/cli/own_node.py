@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import typer
 
+from meshd import system
 from meshd.cli import background
 from meshd.cli.background import RunningNode
 from meshd.cli.bring_up import bring_up
@@ -21,7 +23,8 @@ from meshd.client import NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
 from meshd.identity.state_folder import holder_of
-from meshd.install.services.choice import controlled, state_for_root
+from meshd.install.services.choice import controlled, installed, state_for_root
+from meshd.system.work_limit import WorkLimit
 
 MEET_S: Final = 15.0
 DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
@@ -65,8 +68,16 @@ def start(folder: Path) -> RunningNode:
 
 def of_service(folder: Path) -> RunningNode:
     """Wait for the node that a service is starting."""
-    if (node := wait_for(lambda: background.find(folder), background.START_S)) is None:
-        raise LocalError(f"the service's node did not start: {background.last_error(folder)}")
+    service = installed(folder)
+    pid = service.pid() if service else None
+
+    def used_s() -> float:
+        return sum(map(system.processor_s, (pid, *system.descendants(pid)))) if pid else 0.0
+
+    limit = WorkLimit(background.START_S, used_s, time.monotonic())
+    while (node := wait_for(lambda: background.find(folder), 1.0)) is None:
+        if limit.is_over(time.monotonic()):
+            raise LocalError(f"the service's node did not start: {background.last_error(folder)}")
     return node
 
 

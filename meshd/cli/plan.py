@@ -18,7 +18,7 @@ from meshd.cli import sibling, speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody, state_dir
 from meshd.cli.model_state import present
 from meshd.cli.pull import ensure
-from meshd.cli.reach import connect, foreign_urls, listed_in, reach
+from meshd.cli.reach import connect, default_url, foreign_urls, listed_in, reach
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.budget import Footprint
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
@@ -49,7 +49,9 @@ def _capacity(given: object) -> int:
 
 
 def elect(
-    seed: Annotated[str, typer.Option("--seed", help="The address of a running node.")],
+    url: NodeUrl = None,
+    state: StateDir = None,
+    seed: Annotated[str | None, typer.Option("--seed", help="Another name for --url.")] = None,
     capacity_mb: Annotated[
         int | None,
         typer.Option("--capacity-mb", parser=_capacity, metavar="N", help="MB (2^20), or 2GB; default: this device."),
@@ -62,12 +64,15 @@ def elect(
     """
     if capacity_mb is None:
         capacity_mb = measured_capacity_mb(device.memory().free / MB)
-    with connect([seed], timeout_s=10, flag="--seed") as room:
+    urls = [seed] if seed is not None else url or [default_url(state)]
+    with connect(urls, state, timeout_s=10, flag="--url" if seed is None else "--seed") as room:
         model = room.get("/mesh/model")
         spec = spec_of(model)
         settings = ElectionSettings(stride=min(filter(None, model.get("boundaries", ())), default=1))
         if not 0 < spec.num_layers == len(spec.layer_bytes):
-            raise LocalError(f"{seed}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?")
+            raise LocalError(
+                f"{urls[0]}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?"
+            )
         document = room.get("/mesh/peers")
     devices = [*devices_of(everybody(document), spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_ME]

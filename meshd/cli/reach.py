@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,19 +20,29 @@ from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotRea
 from meshd.identity.state_folder import holder_of
 
 NO_NODE: Final = "no node runs on this device"
+REMOVING_A_DEVICE: Final = (
+    "To remove a device, run `meshd leave` on it, or remove it under Devices in `meshd dashboard`"
+)
 
 
-def default_url() -> str:
-    """Where this device's node answers, or would. With settings that give no address, the usual port."""
+def default_url(state: Path | None) -> str:
+    """Where the state folder's node answers, or would. With settings that give no address, the usual port.
+
+    Raises NoEntry if ``--state-dir`` names a folder in which no node runs: another node may have that address.
+    """
+    folder = state_dir(state)
+    is_flag = state is not None and state != Path(os.environ.get("MESHD_STATE_DIR", ""))
+    if is_flag and holder_of(folder) is None:
+        raise NoEntry(f"no node runs in {folder}: `meshd restart --state-dir {shlex.quote(str(folder))}` starts it")
     with suppress(MeshdError):
-        if urlsplit(own := background.own_url(state_dir(None))).port:
+        if urlsplit(own := background.own_url(folder)).port:
             return own
     return DEFAULT_URL
 
 
-def connect(urls: Iterable[str] | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
-    """A client for those nodes, else for this device's. Its key is MESHD_API_KEY, or comes from this device's mesh key."""
-    return Client(urls_of(urls or [default_url()], flag), key=api_key(state_dir(None)), timeout_s=timeout_s)
+def connect(urls: Iterable[str] | None, state: Path | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
+    """A client for those nodes, else for that of the state folder. Its key is MESHD_API_KEY, or comes from that folder."""
+    return Client(urls_of(urls or [default_url(state)], flag), key=api_key(state_dir(state)), timeout_s=timeout_s)
 
 
 def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:

@@ -43,13 +43,15 @@ from meshd.cli.common import (
     stdin_text,
     text_of,
     typed,
+    warn,
 )
+from meshd.cli.conversation import response_format
 from meshd.cli.install import add_engine
 from meshd.cli.model_state import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
 from meshd.cli.reach import foreign_urls, hive_of, listed_in, reach, returning
-from meshd.client import Client, NoEntry
+from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.layers import absent
 from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.election.capacity import uncut_note
@@ -78,6 +80,15 @@ def run(
     system: ask.System = None,
     seed: ask.Seed = None,
     show_route: ask.ShowRoute = False,
+    answer_format: Annotated[
+        str | None, typer.Option("--format", metavar="json", help="Answer in JSON; a JSON schema may stand for json.")
+    ] = None,
+    keep_alive: Annotated[
+        str | None,
+        typer.Option(
+            "--keepalive", "--keep-alive", metavar="TIME", help="Unload it so long after the last answer: 5m, 0."
+        ),
+    ] = None,
     here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
     join: Annotated[
         str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
@@ -96,6 +107,7 @@ def run(
     if as_json and (name is not None or asked):
         raise UsageError("--json lists the offers of `meshd run` alone; POST /chain gives an answer as JSON")
     messages = ask.opening(system)
+    options = _options(answer_format, keep_alive)
     with ExitStack() as stack:
         launch = Launch(stack, state_dir(state), foreign_urls(url, state), ["--join", join] if join else [])
         if name is None and not asked and (name := _offer(launch, as_json=as_json)) is None:
@@ -110,11 +122,13 @@ def run(
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
             raise
         shown = label(name, given or name)
+        if keep_alive is not None:
+            _order_keep_alive(room, name, keep_alive)
         if not url:
             folder = state_dir(state)
             room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
         if task := embedders.tasks_in(room).get(name):
-            embedders.use(room, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])))
+            embedders.use(room, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])), keep_alive)
             return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
@@ -124,6 +138,7 @@ def run(
             "max_tokens": limit,
             "seed": seed,
             "temperature": usual if temperature is None else temperature,
+            **options,
         }
         if asked:
             content = with_pictures(said, partial(sees, room, name), before=piped)
@@ -133,6 +148,28 @@ def run(
             ask.converse(room, messages, body, show_route=show_route)
         else:
             _note(f"{shown} is ready")
+
+
+def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, object]:
+    """The request's fields for these flags, which are checked before anything is downloaded."""
+    options: dict[str, object] = {}
+    if answer_format:
+        options["response_format"] = response_format(answer_format)
+    if keep_alive is not None:
+        try:
+            user_text.parse_keep_alive(keep_alive)
+        except ValueError as error:
+            raise UsageError(f"--keepalive: {error}") from None
+        options["keep_alive"] = keep_alive
+    return options
+
+
+def _order_keep_alive(room: Client, name: str, keep_alive: str) -> None:
+    """A node with one model ignores the keep-alive of a mere request."""
+    try:
+        room.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
+    except RequestFailed as error:  # an older node, or a key that may only ask
+        warn(f"--keepalive may have no effect: {error.message}")
 
 
 def _note(text: str) -> None:

@@ -12,7 +12,7 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.cli.common import Json, Url, Watch, everybody, show
+from meshd.cli.common import Json, NodeUrl, StateDir, Watch, everybody, show
 from meshd.cli.reach import connect
 from meshd.cli.status import status_summary
 from meshd.doctor.layers import absent, summary
@@ -24,19 +24,20 @@ _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
 
-def peers(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
+def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
     """The nodes of the room: state, layers, speed, memory.
 
     Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none.
     Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
     Capacity: the memory that its models may take. Free: the device's free memory."""
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
         show(lambda: room.get("/mesh/peers"), peers_table, as_json=as_json, watch=watch)
 
 
 def hive(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     watch: Watch = False,
     as_json: Json = False,
     check: Annotated[
@@ -48,7 +49,7 @@ def hive(
 ) -> None:
     """How many nodes hold each layer, and what is missing."""
     path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
 
         def draw(first: Mapping[str, Any]) -> RenderableType:
             others = room.get("/mesh/room").get("other_hives", ()) if first.get("others") and not model else ()
@@ -59,23 +60,24 @@ def hive(
         raise typer.Exit(hive_verdict(document))
 
 
-def routes(url: Url = None, watch: Watch = False, as_json: Json = False) -> None:
+def routes(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
     """The routes that this node uses: measured speed, and the share of requests that each gets.
 
     A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
     "best case" what its nodes' own figures promise. "of best" compares it with the fastest route."""
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
         show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
 
 def status(
-    url: Url = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
     watch: Watch = False,
     as_json: Json = False,
     everything: Annotated[bool, typer.Option("--all", help="Print every field, such as the counters.")] = False,
 ) -> None:
     """This node: its state, memory, work and warnings."""
-    with connect(url, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as room:
 
         def draw(own: Mapping[str, Any]) -> RenderableType:
             whole = room.get("/mesh/room")

@@ -144,6 +144,8 @@ class Call(Generic[Read]):
 
 def document(url: str, status: int, body: bytes) -> Any:
     """Parse and validate a JSON response. Raises RequestFailed for an ``error``, NotMeshd for a schema mismatch."""
+    if status == 200 and not body and url.endswith("/api/copy"):  # as Ollama answers
+        return None
     try:
         found = json.loads(body)
     except (ValueError, RecursionError):  # RecursionError: nested too deeply

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import io
 import sys
+import threading
 from contextlib import ExitStack
 
 import pytest
 
 from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.cli import run
+from meshd.cli import run, waiting
 from meshd.cli.common import _is_fallback
+from meshd.cli.model_state import awaited
+from meshd.client import Piece
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import Endpoint, LayerRange
@@ -113,10 +116,39 @@ def test_a_chat_continues_at_a_peer_unless_a_url_is_given(named, monkeypatch):
 
         monkeypatch.setenv("MESHD_API_KEY", key)
         monkeypatch.setenv("MESHD_URL", own_url if named else "")
-        monkeypatch.setattr("meshd.cli.ask.default_url", lambda: own_url)
+        monkeypatch.setattr("meshd.cli.ask.default_url", lambda _state: own_url)
         monkeypatch.setattr("meshd.cli.ask._next_message", messages().__next__)
         assert run(["chat", "--max-tokens", "3"]) == int(named)
     assert (len(own.chain.requests), len(other.chain.requests)) == (1, int(not named))
+
+
+def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
+    monkeypatch.setattr(waiting, "QUIET_S", 0.0)
+    monkeypatch.setattr(waiting, "LINE_EVERY_S", 0.0)
+    monkeypatch.setattr(waiting, "_LOOK_S", 0.001)
+    hives = [
+        {"missing": [[15, 30]], "arriving": [], "gone": {"names": ["pi"]}},
+        *[{"missing": [[15, 30]], "arriving": [{"layers": [15, 30], "progress": 0.4}]}] * 2,
+    ]
+    silent, whole = threading.Event(), threading.Event()
+
+    def look():
+        if silent.is_set() and not hives:
+            whole.set()
+        return awaited("m", None, hives.pop(0)) if silent.is_set() and hives else ""
+
+    def answer():
+        yield Piece("Paris")
+        silent.set()
+        whole.wait()
+        yield Piece(" it is.")
+
+    assert "".join(piece.text for piece in waiting.explained(answer(), look)) == "Paris it is."
+    assert capsys.readouterr().err.splitlines() == [
+        "",
+        "[waiting: no device has taken layers 15..30 of m yet; pi held them, and went away]",
+        "[waiting: layers 15..30 of m are loading, 40 %]",
+    ]
 
 
 def test_only_a_live_peers_own_address_gets_the_key():
