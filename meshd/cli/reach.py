@@ -13,7 +13,7 @@ from urllib.parse import quote, urlsplit
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import api_key, state_dir, urls_of
+from meshd.cli.common import api_key, everybody, state_dir, urls_of
 from meshd.cli.model_state import Document, present
 from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError
@@ -126,6 +126,12 @@ def held_only_here(folder: Path) -> str:
     if not (peers and peers["self"] and len(present(peers)) > 1):
         return ""
     return ", ".join(alone_with(peers["self"], peers["peers"]))
+
+
+def is_device(name: str, folder: Path) -> bool:
+    """Whether the folder's node knows a device of that name, present or not."""
+    peers = background.get(folder, "/mesh/peers")
+    return peers is not None and any(peer["name"].lower() == name.lower() for peer in everybody(peers))
 
 
 def kept(folder: Path) -> dict[str, bool]:

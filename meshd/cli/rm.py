@@ -12,7 +12,7 @@ from meshd.cli import background, own_node
 from meshd.cli.common import ModelsDir, StateDir, can_ask, model_name, state_dir, warn
 from meshd.cli.model_state import models_of, present
 from meshd.cli.pull import held_mb
-from meshd.cli.reach import last_known_list, unlist
+from meshd.cli.reach import REMOVING_A_DEVICE, is_device, last_known_list, unlist
 from meshd.client import RequestFailed
 from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, ModelNotFound, StateError, UsageError
@@ -48,6 +48,8 @@ def remove(
     typed = [model_name(ascii_name(name)) for name in names]
     for meant in dict.fromkeys(meant for name in typed for meant in store.exact_names(name) or [name]):
         served_as = _names_in_room(meant, store, folder)
+        if not (served_as or meant in store.names()) and is_device(meant, folder):
+            raise ModelNotFound(f"{meant} is a device, not a model. {REMOVING_A_DEVICE}")
         if in_room or (asks and served_as and _agrees(meant, folder)):
             _remove_everywhere(meant, served_as, store, folder)
         elif served_as and not store.exact_names(meant) and "@" not in meant:

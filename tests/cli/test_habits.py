@@ -32,6 +32,8 @@ def test_every_command_names_its_node_by_the_state_folder(meshd):
     for command in ("peers", "doctor", "bench", "elect", "ask hi"):
         assert "no node runs in none" in meshd(*command.split(), "--state-dir", "none", status=1).err
     assert "a node is given as --state-dir" in meshd("verify", "--url", "pi:8090", status=2).err
+    name = meshd("status", "--json", "--state-dir", "two")["name"]
+    assert "is a device, not a model. To remove" in meshd("rm", name, "--state-dir", "two", status=1).err
     for command in ("remove", "leave"):
         assert "To remove a device, run `meshd leave` on it" in meshd(command, "old2", status=2).err
 
