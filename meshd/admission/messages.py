@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, field
 
-from meshd.admission.qspec import COMPARED
 from meshd.errors import BadFrame
+from meshd.inference.tolerance import COMPARED
 from meshd.links.codec import Digest, Payload, Size, TokenId, convert_untrusted
 from meshd.vocabulary import LayerRange
 

@@ -15,11 +15,12 @@ import trio
 
 from meshd.admission.book import ProbeGate
 from meshd.admission.messages import ProbeAnswer, ProbeRequest, SpotAnswer, SpotRows
-from meshd.admission.qspec import COMPARED, STEPS, ProbeStep, probe_steps, sitting_s
+from meshd.admission.qspec import ProbeStep, probe_steps, sitting_s
 from meshd.errors import Busy, Conflict, MeshdError, NeedRows, NotReady
 from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.pooling import Pooling, PoolInputs, probe_inputs
 from meshd.inference.supervisor import compute
+from meshd.inference.tolerance import COMPARED, STEPS
 from meshd.links.interface import Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 

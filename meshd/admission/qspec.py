@@ -6,7 +6,8 @@ with the recorded ones. Rows are compared in float32 after decoding.
 
 Why rows and not the greedy id: the id alone passes a stage that skips a layer for 22 of 30 layers of SmolLM2-135M. Why cached
 steps: a stage that keeps a stale cache or counts positions wrongly gets a fresh prefill right. Ids are compared only where the
-recorded margin between the best two logits is above `MARGIN`: honest bf16 flips closer ones.
+recorded margin between the best two logits is above `MARGIN`: honest bf16 flips closer ones. The recorder of a quantised model
+sets those margins to zero that its noise could bridge. A dated qspec has had no such care, so there only most ids must be right.
 
 Why medians over rows: correct rounding occasionally puts one row far off. The cause is a large activation that rounds differently
 (6.5 % on a prompt of SmolLM2-135M) or a near tie in an MoE router. A gate on the worst row would refuse honest stages. The median
@@ -17,7 +18,7 @@ Measured on SmolLM2-135M against fp32, ranges of 1 to 30 layers: honest bf16 0.3
 doubled or swapped 11 % or more, positions that shift after the prefill 6.3 %, a stale slot 35 %. With 32 untrained experts of
 GPT-OSS in 8 layers a third of the honest rows is off by more than the gate: such a probe fails now and then and is retried. The
 gates for fp16 and fp32 follow from their precision and are not measured. A quantised model has a gate of its own for each range:
-see `Noise`.
+see `inference/tolerance.py`.
 """
 
 from __future__ import annotations
@@ -29,24 +30,17 @@ from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
-from statistics import median, median_low
 from typing import Final, Protocol
 
 from meshd.dtypes import DTYPES, WIRE_BYTES
 from meshd.errors import BadTensor
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
+from meshd.inference.tolerance import COMPARED, PROMPTS, STEPS, WORST, Noise, probe_errors
 from meshd.vocabulary import LayerRange
 
-COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
-STEPS: Final = 3
-PROMPTS: Final = 4
 MARGIN: Final = 1.0
-WORST: Final = 4.0  # how far beyond the gate one prompt or position may be
 EXACT: Final = "hash"  # the rehearsal engine's dtype: rows are digests and equal or wrong
-_NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their noise, Q4_K_M as Q8_0 beyond 3.1 times
-_LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
-_WIDEST_GATE: Final = 0.25
 _FORWARDS: Final = 20  # passes per probe on a device that runs the prompts one by one
 _LONGEST_S: Final = 240.0  # upper bound, whatever speed a node claims
 
@@ -58,25 +52,7 @@ class GoldenPrompt:
     ids: tuple[int, ...]
     argmax: tuple[int, ...]
     margin: tuple[float, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Noise:
-    """Quantisation noise: the relative error of correct rows against float32, per layer.
-
-    ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
-    GPUs round as much or less.
-    """
-
-    own: tuple[float, ...]
-    drift: tuple[float, ...]
-
-    def gate(self, layers: LayerRange) -> float:
-        """The error that a probe of ``layers`` may show. Errors of layers are independent, so their squares add up. Some models
-        also amplify them; a range gets its share of that."""
-        own = [max(noise, _LEAST_NOISE) for noise in self.own[: layers.end]]
-        growth = max(0.0, self.drift[layers.end - 1] / math.hypot(*own) - 1.0) * len(layers) / layers.end
-        return min(_WIDEST_GATE, _NOISE_FACTOR * math.hypot(*own[layers.start :]) * (1.0 + growth))
+    dated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +113,7 @@ def judge(
     """
     if not answers:
         return Judgement(False, "the qspec has no prompt long enough")
-    wrong_id = next((words for answer in answers if (words := _wrong_id(answer))), "")
+    wrong_id = _wrong_id(answers)
     if dtype == EXACT:
         equal = all(answer.got == answer.want for answer in answers)
         return Judgement(
@@ -150,39 +126,46 @@ def judge(
             return Judgement(False, "rows that are not finite", float("inf"))
         table.append(relative_errors(got, decode_untrusted(answer.want, COMPARED, hidden_size, "fp32"), COMPARED))
     gate = gate or DTYPES.get(dtype, DTYPES["bf16"]).tolerance
-    middle = median(error for rows in table for error in rows[-STEPS:])
-    worst = max(median_low(group) for group in (*table, *zip(*table, strict=True)))
+    middle, worst = probe_errors(table)
     for error, limit in ((middle, gate), (worst, gate * WORST)):
         if error > limit:
             return Judgement(False, f"rows are off by {error:.1%}, {dtype} allows {round(100 * limit, 1):g}%", middle)
     return Judgement(not wrong_id, wrong_id, middle)
 
 
-def _wrong_id(answer: PromptOutcome) -> str:
-    """Describe the first wrong greedy id with a decisive margin; "" if there is none."""
-    prompt, first = answer.prompt, len(answer.prompt.ids) - COMPARED
-    for i, got in enumerate(answer.greedy):
-        if prompt.margin[first + i] > MARGIN and prompt.argmax[first + i] != got:
-            return f"id {got} instead of {prompt.argmax[first + i]} at position {first + i}"
-    return ""
+def _wrong_id(answers: Sequence[PromptOutcome]) -> str:
+    """Describe the first wrong greedy id with a decisive margin; "" if there is none, or noise may explain them."""
+    decisive = [
+        (got, answer.prompt.argmax[at], at)
+        for answer in answers
+        for at, got in enumerate(answer.greedy, len(answer.prompt.ids) - COMPARED)
+        if answer.prompt.margin[at] > MARGIN
+    ]
+    wrong = [f"id {got} instead of {wanted} at position {at}" for got, wanted, at in decisive if got != wanted]
+    allowed = max(1, len(decisive) // 2) if answers[0].prompt.dated else 0
+    return wrong[0] if len(wrong) > allowed else ""
 
 
-def odd_one_out(rows: Sequence[bytes], n: int, *, hidden_size: int, dtype: str, wire_dtype: str) -> int | None:
+def odd_one_out(
+    rows: Sequence[bytes], n: int, *, hidden_size: int, dtype: str, wire_dtype: str, gate: float = 0.0
+) -> int | None:
     """Which of three replicas' rows of one prefill disagrees with the other two; None if undecidable."""
     pairs = ((0, 1, 2), (0, 2, 1), (1, 2, 0))
     left_out = [
-        other for a, b, other in pairs if agree(rows[a], rows[b], n, hidden_size, dtype=dtype, wire_dtype=wire_dtype)
+        other
+        for a, b, other in pairs
+        if agree(rows[a], rows[b], n, hidden_size, dtype=dtype, wire_dtype=wire_dtype, gate=gate)
     ]
     return left_out[0] if len(left_out) == 1 else None
 
 
-def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtype: str) -> bool:
-    """Whether two replicas' rows may both be honest."""
+def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtype: str, gate: float = 0.0) -> bool:
+    """Whether two replicas' rows may both be honest. ``gate`` counts if it is wider than the tolerance of ``dtype``."""
     if a == b or dtype == EXACT:
         return a == b
     left, right = (decode_untrusted(rows, n, hidden_size, wire_dtype) for rows in (a, b))
     # Both may be off by the tolerance, in opposite directions.
-    return relative_error(left, right) <= 2 * DTYPES.get(dtype, DTYPES["bf16"]).tolerance
+    return relative_error(left, right) <= 2 * max(gate, DTYPES.get(dtype, DTYPES["bf16"]).tolerance)
 
 
 # --- rows -------------------------------------------------------------------------------------------------------------
@@ -319,11 +302,15 @@ class RecordedModel:
             raise BadTensor(f"a stage of dtype {dtype!r} cannot be probed")
         return [self._case(i, layers, DTYPES[dtype].wire) for i in choose_prompts(self._golden, rng, count + 1)]
 
+    def gate(self, layers: LayerRange) -> float | None:
+        """The tolerance for ``layers``; None: the dtype's."""
+        return self._noise.gate(layers) if self._noise else None
+
     def _case(self, index: int, layers: LayerRange, wire: str) -> Case:
         prompt = self._golden[index]
         n = len(prompt.ids)
         want = self._rows(index, layers.end, n - COMPARED, n)
-        gate = self._noise.gate(layers) if self._noise else None
+        gate = self.gate(layers)
         if layers.start == 0:
             return Case(prompt, struct.pack(f"<{n}i", *prompt.ids), want, gate)
         return Case(prompt, encode(self._rows(index, layers.start, 0, n), wire), want, gate)

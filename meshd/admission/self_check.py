@@ -34,7 +34,7 @@ ANSWER_S: Final = 60.0  # added to the engine's measured compute time
 
 class ProvingLoader:
     """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
-    ``passed`` remembers probes; give it only where the weights are hashed."""
+    ``passed`` remembers probes; give it only where the weights are hashed. ``on_failure`` is called if one fails."""
 
     def __init__(
         self,
@@ -46,7 +46,9 @@ class ProvingLoader:
         rng: Random,
         log: Callable[[str], None],
         passed: PassedChecks | None = None,
+        on_failure: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_failure = on_failure
         self._passed = passed
         self._load = load
         self._node_id = node_id
@@ -94,6 +96,7 @@ class ProvingLoader:
             ) from None
         judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype)
         if not judgement.passed:
+            self._on_failure()
             raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}")
         if passed is not None:
             await trio.to_thread.run_sync(passed.add, *check)

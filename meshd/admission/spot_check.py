@@ -25,7 +25,7 @@ from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
-from meshd.vocabulary import Hop, NodeId, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 _log = logging.getLogger(__name__)
 
@@ -35,7 +35,8 @@ AT_ONCE: Final = 2
 
 
 class SpotChecker:
-    """``quarantine(node, reason)`` and ``doubt(node)`` (probe it again) act on what was found. Run it in a nursery."""
+    """``quarantine(node, reason)`` and ``doubt(node)`` (probe it again) act on what was found. ``gate`` is the error
+    that the model's own noise allows for some layers. Run it in a nursery."""
 
     def __init__(
         self,
@@ -46,6 +47,7 @@ class SpotChecker:
         directory: Callable[[], Directory],
         quarantine: Callable[[NodeId, str], None],
         doubt: Callable[[NodeId], Awaitable[None]],
+        gate: Callable[[LayerRange], float],
         rng: Random,
     ) -> None:
         self._self_id = self_id
@@ -54,6 +56,7 @@ class SpotChecker:
         self._directory = directory
         self._quarantine = quarantine
         self._doubt = doubt
+        self._gate = gate
         self._rng = rng
         self._put, self._take = trio.open_memory_channel[tuple[Sequence[int], Route]](AT_ONCE)
         self.counters = {"spot_checks": 0, "spot_disagreements": 0}
@@ -121,9 +124,10 @@ class SpotChecker:
         row_bytes = len(rows[0]) // n
         width = row_bytes // WIRE_BYTES.get(wire, 1)
         tails = [part[row_bytes:] for part in rows]
+        gate = self._gate(hop.layers)
         if len(tails) == 2:
-            return None if agree(tails[0], tails[1], n - 1, width, dtype=dtype, wire_dtype=wire) else 1
-        return odd_one_out(tails, n - 1, hidden_size=width, dtype=dtype, wire_dtype=wire)
+            return None if agree(tails[0], tails[1], n - 1, width, dtype=dtype, wire_dtype=wire, gate=gate) else 1
+        return odd_one_out(tails, n - 1, hidden_size=width, dtype=dtype, wire_dtype=wire, gate=gate)
 
     async def _through(self, node: NodeId, hop: Hop, rows: bytes, n: int) -> bytes:
         """Run ``rows`` through the layers of ``hop`` on ``node``. Raises MeshdError if it is unavailable."""

@@ -7,11 +7,14 @@ Owns the layout of ``qspec.safetensors``. Per prompt ``K`` of n tokens::
     prompt.K.margin    F32 [n]        distance of the two best logits there
     prompt.K.residual  F32 [L+1, n, hidden]   before layer 0, after it, ..., after the last layer
 
-A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `admission.qspec.Noise`.
+A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `inference.tolerance.Noise`.
 
-metadata: format, digest (of the model in its file's dtype), tool. Reading seeks to the rows that are wanted and never takes the
-whole file into memory (SmolLM2-135M: 11 MB, an 8B model: 80 MB); it needs neither numpy nor safetensors. A file may come from
-a peer, so everything in it is checked against the model's spec. Errors: ModelRefused.
+metadata: format, digest (of the model in its file's dtype), tool, revision. A file without a revision is *dated*: its prompts
+lack the begin token, and its recorder was not tried against it. All versions read both kinds.
+
+Reading seeks to the rows that are wanted and never takes the whole file into memory (SmolLM2-135M: 11 MB, an 8B model: 80 MB);
+it needs neither numpy nor safetensors. A file may come from a peer, so everything in it is checked against the model's spec.
+Errors: ModelRefused.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ from meshd.vocabulary import ModelSpec
 # --- golden prompts ---------------------------------------------------------------------------------------------------
 # Short sequences of token ids derived from the vocabulary alone, so every device gets the same ones without a tokenizer. Ids come
 # from the middle: most vocabularies start with control tokens and end with added tokens and untrained padding. Special ids (EOS,
-# BOS, added tokens) are always skipped.
+# BOS, added tokens) are always skipped. But each prompt starts with the begin token: without it, Gemma multiplies every rounding.
 
 PROMPTS: Final = 12
 SHORTEST_TOKENS: Final = 9
@@ -46,15 +49,16 @@ LONGEST_TOKENS: Final = 16
 _SEED: Final = "meshd golden prompts 1"
 
 
-def golden_prompts(vocab_size: int, avoid: Container[int]) -> tuple[tuple[int, ...], ...]:
+def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = None) -> tuple[tuple[int, ...], ...]:
     """The ids of every prompt; lengths differ, so that prefills of odd and even length are both tried."""
     low, high = vocab_size // 64, max(vocab_size // 2, 1)
     usable = [token for token in range(low, high) if token not in avoid] or list(range(vocab_size))
     spread = LONGEST_TOKENS - SHORTEST_TOKENS + 1
-    return tuple(
+    drawn = tuple(
         tuple(usable[_draw(prompt, place, len(usable))] for place in range(SHORTEST_TOKENS + prompt % spread))
         for prompt in range(PROMPTS)
     )
+    return drawn if begin is None else tuple((begin, *ids[1:]) for ids in drawn)
 
 
 def _draw(prompt: int, place: int, below: int) -> int:
@@ -65,6 +69,7 @@ def _draw(prompt: int, place: int, below: int) -> int:
 # --- the file ---------------------------------------------------------------------------------------------------------
 
 FORMAT: Final = "meshd qspec 1"
+_REVISION: Final = "2"
 PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
 
@@ -83,10 +88,13 @@ class QspecFile:
 
     def __init__(self, path: Path, spec: ModelSpec) -> None:
         self.path = path
+        self.spec = spec
         self.digest = spec.digest
+        self._stamp = _stamp(path)
         self._hidden_size = spec.hidden_size
         self._boundaries = spec.num_layers + 1
-        tensors = _read_header(path, spec.digest)
+        metadata, tensors = _read_header(path, spec.digest)
+        self.dated = "revision" not in metadata
         self._places: list[TensorInfo] = []
         prompts: list[RecordedPrompt] = []
         try:
@@ -106,6 +114,10 @@ class QspecFile:
             raise ModelRefused(f"{path} holds {len(prompts)} golden prompts")
         self.golden: tuple[RecordedPrompt, ...] = tuple(prompts)
 
+    def is_replaced(self) -> bool:
+        """Whether the path has another file by now, or none. Nodes may share a store."""
+        return _stamp(self.path) != self._stamp
+
     def rows(self, prompt: int, boundary: int, start: int, end: int) -> bytes:
         """fp32 residual rows of positions ``[start, end)``, entering layer ``boundary``."""
         place, n = self._places[prompt], len(self.golden[prompt].ids)
@@ -114,9 +126,12 @@ class QspecFile:
         row_bytes = self._hidden_size * _VALUE_BYTES
         try:
             with self.path.open("rb") as file:
-                return _read(file, place.start + (boundary * n + start) * row_bytes, (end - start) * row_bytes)
+                rows = _read(file, place.start + (boundary * n + start) * row_bytes, (end - start) * row_bytes)
         except OSError as error:
             raise ModelRefused(f"{self.path} cannot be read: {error}") from error
+        if self.is_replaced():
+            raise ModelRefused(f"{self.path} has just been replaced")
+        return rows
 
 
 class QspecWriter:
@@ -135,7 +150,8 @@ class QspecWriter:
             entries.append((f"prompt.{number}.residual", "F32", shape, shape[0] * n * self._row_bytes))
         if spec.dtype in GGUF:
             entries.append(("noise", "F32", (2, spec.num_layers), 2 * spec.num_layers * _VALUE_BYTES))
-        header = encode_header(entries, {"format": FORMAT, "digest": spec.digest, "tool": f"meshd {__version__}"})
+        metadata = {"format": FORMAT, "digest": spec.digest, "tool": f"meshd {__version__}", "revision": _REVISION}
+        header = encode_header(entries, metadata)
         size = len(header) + sum(entry[3] for entry in entries)
         self._places = {tensor.name: tensor for tensor in parse_header_untrusted(header[8:], path.name, size)}
         self._lengths = [len(ids) for ids in prompts]
@@ -182,7 +198,15 @@ def _begins_with(path: Path, header: bytes, size: int) -> bool:
         return False
 
 
-def _read_header(path: Path, digest: str) -> dict[str, TensorInfo]:
+def _stamp(path: Path) -> tuple[int, ...]:
+    try:
+        status = path.stat()
+    except OSError:
+        return ()
+    return status.st_size, status.st_mtime_ns
+
+
+def _read_header(path: Path, digest: str) -> tuple[Mapping[str, object], dict[str, TensorInfo]]:
     try:
         size = path.stat().st_size
         with path.open("rb") as file:
@@ -197,7 +221,7 @@ def _read_header(path: Path, digest: str) -> dict[str, TensorInfo]:
         raise ModelRefused(f"{path} is not a qspec of this version: 'meshd qspec MODEL' records it again")
     if metadata.get("digest") != digest:
         raise ModelRefused(f"{path} is the qspec of model {str(metadata.get('digest'))[:32]}, not of {digest}")
-    return {tensor.name: tensor for tensor in parse_header_untrusted(header, path.name, size)}
+    return metadata, {tensor.name: tensor for tensor in parse_header_untrusted(header, path.name, size)}
 
 
 def _check_shapes(residual: TensorInfo, parts: Sequence[TensorInfo], shape: tuple[int, int, int]) -> None:

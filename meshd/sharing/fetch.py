@@ -136,13 +136,14 @@ class Fetcher:
         raise error
 
     async def qspec(self, digest: str) -> None:
-        """Fetch the qspec of a model that is in the store without one."""
+        """Fetch the qspec of a model that is in the store without one, or a current one in place of a dated one."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
+        dated_bytes = await trio.to_thread.run_sync(_dated_qspec_bytes, stored)
         last: MeshdError = ModelNotFound("no neighbour has a qspec of this model")
         for node, offer in await self._offers(digest):
-            if QSPEC_FILE not in offer.files:
+            if offer.files.get(QSPEC_FILE) in (None, dated_bytes):  # a current one has a longer header
                 continue
             try:
                 content = await self._file(node, digest, QSPEC_FILE, offer.files[QSPEC_FILE])
@@ -320,7 +321,8 @@ class Fetcher:
         with self._store.new_folder() as scratch:
             path = scratch / QSPEC_FILE
             path.write_bytes(content)
-            QspecFile(path, stored.manifest.spec)
+            if QspecFile(path, stored.manifest.spec).dated and _dated_qspec_bytes(stored):
+                raise ModelNotFound("the neighbour's qspec is of an earlier version too")
             self._store.add_qspec(stored, path)
 
     @staticmethod
@@ -403,3 +405,11 @@ def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
 async def _next(stream: Stream) -> Message | None:
     with stalled():
         return await stream.receive()
+
+
+def _dated_qspec_bytes(stored: StoredModel) -> int | None:
+    """The size of the model's qspec, if it has a dated one."""
+    try:
+        return stored.qspec.stat().st_size if QspecFile(stored.qspec, stored.manifest.spec).dated else None
+    except (MeshdError, OSError):
+        return None

@@ -1,7 +1,8 @@
-"""Probes of SmolLM2-135M's stages in this process, for the test and the benchmark."""
+"""Probes of stages in this process, for tests and the benchmark."""
 
 from __future__ import annotations
 
+from itertools import combinations
 from pathlib import Path
 from random import Random
 
@@ -10,8 +11,10 @@ import trio
 from meshd.admission.book import Subject
 from meshd.admission.probe_server import sit
 from meshd.admission.prober import judged, request_for
-from meshd.admission.qspec import Judgement, RecordedModel
+from meshd.admission.qspec import Judgement, PromptOutcome, RecordedModel, judge
 from meshd.admission.service import recorded_model
+from meshd.dtypes import wire_dtype
+from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.record_qspec import record
 from meshd.models.manifest import read_manifest
 from meshd.vocabulary import ModelSpec, NodeId
@@ -31,6 +34,23 @@ def probe(engine: StageEngine, expected: RecordedModel, seed: int) -> Judgement:
     """One probe, judged as a peer would."""
     info = engine.info
     cases = expected.cases(info.layers, info.dtype, Random(seed))
+    return judged(_answer(engine, cases), cases, expected, info.dtype)
+
+
+def every_choice(engine: StageEngine, expected: RecordedModel) -> list[Judgement]:
+    """The judgement of every probe that can be drawn. Each prompt is computed once."""
+    info = engine.info
+    cases = expected.cases(info.layers, info.dtype, Random(0), count=100)
+    outcomes = []
+    for some in (cases[:6], cases[6:]):  # one probe cannot carry them all
+        answer = _answer(engine, [some[-1], *some])
+        for case, rows, ids in zip(some, answer.rows, answer.greedy or [()] * len(some), strict=True):
+            outcomes.append(PromptOutcome(case.prompt, rows, case.want, ids))
+    how = {"hidden_size": expected.hidden_size, "dtype": info.dtype, "wire_dtype": wire_dtype(info.dtype)}
+    return [judge(chosen, gate=cases[0].gate, **how) for chosen in combinations(outcomes, PROMPTS)]
+
+
+def _answer(engine, cases):
+    info = engine.info
     subject = Subject(NodeId("a" * 32), 1, info.generation, info.layers, info.spec.digest)
-    answer = trio.run(sit, engine, request_for(subject, cases))
-    return judged(answer, cases, expected, info.dtype)
+    return trio.run(sit, engine, request_for(subject, cases))

@@ -19,10 +19,11 @@ from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.inference.served import ServedModel
 from meshd.models.pull import pull
-from meshd.models.qspec import QspecWriter, golden_prompts
+from meshd.models.qspec import QspecFile, QspecWriter, golden_prompts
 from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
-from tests.admission.room import MODEL, SPEC
+from tests.admission.room import MODEL, SPEC, until
+from tests.inference.qspec.test_golden import make_dated
 from tests.models.checkpoints import llama_plans, write_model
 
 
@@ -137,3 +138,40 @@ def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monk
 
     trio.run(scenario, clock=clock)
     assert [command[-1] for command in commands] == [str(stored.path)]
+
+
+@pytest.mark.parametrize("adds_begin_token", [True, False])
+@pytest.mark.parametrize("source", ["neighbour", "recording", "nobody"])
+def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, source, adds_begin_token):
+    """At once if its prompts lack the begin token, and else when a probe fails."""
+
+    async def recorder(_command, **_):
+        await trio.lowlevel.checkpoint()
+        write_qspec(stored)
+        return SimpleNamespace(returncode=0, stderr=b"")
+
+    monkeypatch.setattr(trio, "run_process", recorder)
+    monkeypatch.setattr(EngineKind, "installed", source == "recording")
+    monkeypatch.setattr("meshd.admission.service.read_json", lambda _path: {"add_bos_token": adds_begin_token})
+    write_qspec(stored)
+    make_dated(stored.qspec)
+    node = Node(stored, neighbour_has=source == "neighbour")
+    said = {"neighbour": "replaces", "recording": "is recorded", "nobody": "only a device with the whole model"}[source]
+
+    async def is_dated():
+        return (await node.expected(stored.spec.digest)).cases(LayerRange(0, 1), "bf16", Random(1))[0].prompt.dated
+
+    async def scenario():
+        assert await is_dated()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.expected.run)
+            if not adds_begin_token:
+                await trio.testing.wait_all_tasks_blocked()
+                await trio.testing.wait_all_threads_completed()
+                assert node.asked == 0
+                node.expected.doubt()
+            await until(lambda: said in "".join(node.log))
+            assert await is_dated() == QspecFile(stored.qspec, stored.spec).dated == (source == "nobody")
+            nursery.cancel_scope.cancel()
+
+    trio.run(scenario)

@@ -14,7 +14,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.admission.qspec import RecordedModel  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.vocabulary import MB, LayerRange, ModelSpec
-from tests.admission.smollm2_probe import expectation, probe
+from tests.admission.smollm2_probe import every_choice, expectation, probe
 from tests.admission.stage_engine import StageEngine
 from tests.models.tiny_gguf import stored, tiny_gguf
 
@@ -53,6 +53,14 @@ def test_all_parts_of_an_honest_stage_pass(stage: LlamaStage, expected: tuple[Re
     for seed, layers in enumerate(RANGES):
         judgement = probe(StageEngine(stage, expected[1], layers), expected[0], seed)
         assert judgement.passed, judgement.reason
+
+
+def test_a_model_that_multiplies_every_rounding_passes_its_own_probes(tmp_path):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", calm=3.0), tmp_path / "m")
+    noisy, spec = expectation(folder, folder)
+    stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=32 * MB)
+    assert {each.reason for each in every_choice(StageEngine(stage, spec, spec.whole), noisy)} == {""}
+    stage.close()
 
 
 @pytest.mark.parametrize(("fault", "layers", "at"), BROKEN)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import struct
+from dataclasses import replace
 from itertools import chain
 from random import Random
 
@@ -125,6 +126,26 @@ def test_ids_count_where_the_margin_leaves_no_doubt() -> None:
         got = judge(answers([0.01] * 4, greedy=greedy), hidden_size=HIDDEN, dtype="bf16", wire_dtype="bf16")
         assert got.passed == passes
         assert passes or got.reason == "id 1 instead of 107 at position 7"
+
+
+def test_a_dated_qspec_excuses_some_wrong_ids_but_not_a_broken_head() -> None:
+    def passes(*greedy: tuple[int, ...]) -> bool:
+        made = [replace(answers([0.01])[0], prompt=replace(PROMPT, dated=True), greedy=ids) for ids in greedy]
+        return judge(made, hidden_size=HIDDEN, dtype="bf16", wire_dtype="bf16").passed
+
+    right, one_wrong, broken = (106, 107, 108, 109), (106, 1, 108, 109), (1, 1, 1, 1)
+    assert passes(right, one_wrong, one_wrong, right)
+    assert not passes(broken, broken, broken, broken)
+
+
+def test_replicas_of_a_noisy_model_may_differ_by_its_gate() -> None:
+    (outcome,) = answers([0.3], dtype="fp32")
+    rows, how = (
+        [outcome.want, outcome.want, outcome.got],
+        {"hidden_size": HIDDEN, "dtype": "Q4_K", "wire_dtype": "fp32"},
+    )
+    assert odd_one_out(rows, COMPARED, **how) == 2
+    assert odd_one_out(rows, COMPARED, gate=0.2, **how) is None
 
 
 def test_digests_are_equal_or_wrong() -> None:

@@ -31,6 +31,7 @@ def checker(room: Room, entry: RoomNode, *, seed: int = 1) -> SpotChecker:
         directory=lambda: room.directory(entry.node_id),
         quarantine=prober.quarantine,
         doubt=prober.doubt,
+        gate=lambda _layers: 0.0,
         rng=Random(seed),
     )
 

@@ -24,8 +24,10 @@ from meshd.sharing import server, transfer
 from meshd.sharing.fetch import Fetcher
 from meshd.sharing.server import ShareServer
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
+from tests.admission.test_expectations import write_qspec
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.services import FakeLog, FakeRoster
+from tests.inference.qspec.test_golden import make_dated
 from tests.models.checkpoints import CONFIG, flip, llama_plans, write_model
 from tests.models.verified import verify_shard
 
@@ -372,6 +374,32 @@ def test_a_qspec_that_finds_no_room_is_an_error_of_ours(
                 patch.setattr(Path, "write_bytes", full)
                 with pytest.raises(StoreFull, match="full"):
                     await fetcher.qspec(original.spec.digest)
+
+    run(scenario)
+
+
+def test_a_dated_qspec_is_replaced_only_by_a_current_one(original, tmp_path):
+    write_qspec(original)
+    current = original.qspec.read_bytes()
+    make_dated(original.qspec)
+    dated = original.qspec.read_bytes()
+    (tmp_path / "qspec").write_bytes(dated)
+    original.qspec.unlink()
+    ModelStore(original.path.parent).add_qspec(original, tmp_path / "qspec")
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    theirs = ModelStore.under(tmp_path / "na")
+
+    async def scenario():
+        async with room.running() as fetcher:
+            model = await fetcher.fetch(original.spec.digest, LayerRange(0, 2))
+            received = fetcher.received_bytes
+            with pytest.raises(ModelNotFound):
+                await fetcher.qspec(original.spec.digest)
+            assert (fetcher.received_bytes, model.qspec.read_bytes()) == (received, dated)
+            (tmp_path / "qspec").write_bytes(current)
+            theirs.add_qspec(theirs.get(original.name), tmp_path / "qspec")
+            await fetcher.qspec(original.spec.digest)
+            assert model.qspec.read_bytes() == current
 
     run(scenario)
 

@@ -4,7 +4,10 @@ It runs separately, so the process that pulls a model need not import torch. The
 read from the folder's files with no more than one large layer, or a few small ones, in memory; the result is renamed into place
 when it is whole. On one device two recordings are equal byte for byte; other devices may differ in the last bits of a float
 (measured: 3e-6), far below what a probe allows. With ``--draft`` an interrupted recording leaves that file, and the next one
-resumes from its last whole layer. A quantised model is then run as it is served, to measure its noise.
+resumes from its last whole layer.
+
+A quantised model then answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
+prompts, for each layer alone and for the layers up to it.
 
 stdout: a line ``DONE TOTAL`` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
 """
@@ -17,7 +20,8 @@ import hashlib
 import importlib
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +31,7 @@ from meshd import system
 from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.engines import engine_of
+from meshd.inference.tolerance import COMPARED, STEPS, least_noise
 from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models import backup
@@ -38,7 +43,8 @@ from meshd.models.qspec import QspecWriter, golden_prompts
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
-_OWN_PROMPTS, _DRIFT_PROMPTS = 2, 6  # a single layer's noise is nearly the same for all prompts
+_RIVALS: Final = 8  # the best ids, among which noise may change the order
+_SHIFT_FACTOR: Final = 2.0  # a margin must be so many times what noise does to it
 _NICE: Final = 5  # serving takes priority
 
 
@@ -57,22 +63,26 @@ def record(
     spec = manifest.spec
     path = draft or out.with_name(f".{out.name}.{os.getpid()}")
     notes = path.with_name(f"{path.name}.notes")
-    prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec))
+    embedder = embedder_in(folder)
+    begin = spec.bos_id if embedder is None else next(iter(embedder.before), None)
+    prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec), begin)
     whole = False
     try:
         with disk_errors(out.parent), FileLock(notes).held(_LOCK_WAIT_S):
             recording, quantised = Recording(QspecWriter(path, spec, prompts), notes, len(prompts)), spec.dtype in GGUF
             total = spec.num_layers * (2 if quantised else 1)
-            if (embedder := embedder_in(folder)) is not None:
+            if embedder is not None:
                 from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # of an extra
 
                 record_pooled(recording.writer, prompts, folder, embedder)
             elif manifest.survey is not None and not manifest.survey.stride:
                 _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
             else:
-                _fill(recording, prompts, folder, spec, lambda done: progress(done, total))
+                rankings = _fill(recording, prompts, folder, spec, lambda done: progress(done, total))
                 if quantised:
-                    _measure_noise(recording, folder, spec, lambda done: progress(spec.num_layers + done, total))
+                    _measure_noise(
+                        recording, rankings, folder, spec, lambda done: progress(spec.num_layers + done, total)
+                    )
             system.flush(path)
             with backup.changing(out.parent):
                 system.replace(path, out)
@@ -120,13 +130,43 @@ class Recording:
         return total.hexdigest()
 
 
+@dataclass(frozen=True, slots=True)
+class _Ranking:
+    """The best ``ids`` after each position of a prompt, in order, and how far each one's logit is ``behind`` the first."""
+
+    ids: Array
+    behind: Array
+
+    @classmethod
+    def of(cls, logits: Array) -> _Ranking:
+        count = min(_RIVALS, logits.shape[1])
+        some = np.sort(np.argpartition(logits, -count)[:, -count:])
+        order = np.argsort(-np.take_along_axis(logits, some, 1), kind="stable")
+        ids = np.take_along_axis(some, order, 1)
+        return cls(ids, _behind(logits, ids))
+
+    @property
+    def best(self) -> Array:
+        return self.ids[:, 0]
+
+    @property
+    def margins(self) -> Array:
+        return self.behind[:, 1]
+
+
+def _behind(logits: Array, ids: Array) -> Array:
+    values = np.take_along_axis(logits, ids, 1)
+    return values[:, :1] - values
+
+
 def _fill(
     recording: Recording,
     prompts: tuple[tuple[int, ...], ...],
     folder: Path,
     spec: ModelSpec,
     progress: Callable[[int], None],
-) -> None:
+) -> list[_Ranking]:
+    rankings = []
     # always recompute the last layer, to get the head with it
     begin = min(max(recording.boundaries - 1, 0), spec.num_layers - 1)
     rows = recording.rows(begin, spec.hidden_size) if recording.boundaries else []
@@ -144,8 +184,10 @@ def _fill(
             recording.put(here.end, rows)
             progress(here.end)
         if held.end == spec.num_layers:
-            for number, part in enumerate(rows):
-                _put_ends(recording.writer, number, stage.lm_head(part))
+            rankings = [_Ranking.of(stage.lm_head(part)) for part in rows]
+    for number, ranking in enumerate(rankings):
+        recording.writer.ends(number, ranking.best.tolist(), ranking.margins.tolist())
+    return rankings
 
 
 def _fill_uncut(
@@ -155,57 +197,98 @@ def _fill_uncut(
     spec: ModelSpec,
     progress: Callable[[float], None],
 ) -> None:
-    """Record only the last boundary of a model that runs only whole. Its weights in float32 would not fit, so only its attention
-    is exact. Any such change makes the activations round otherwise, as another device does, and that gives the noise."""
-    ids, recorded = [np.array(prompt) for prompt in prompts], []
+    """Record only the last boundary of a model that runs only whole."""
+    ids = [np.array(prompt) for prompt in prompts]
+    recorded: list[Array] = []
+    rankings = []
     for stage in _float32_stages(folder, spec, 0):
         for number, prompt in enumerate(ids):
             recorded.append(rows := stage.forward(spec.whole, prompt))
             if not np.isfinite(rows).all():
                 raise ModelRefused("the model's own result is not finite")
             writer.residual(number, spec.num_layers, row_bytes(rows))
-            _put_ends(writer, number, stage.lm_head(rows))
-            progress(len(recorded) / (len(ids) + _DRIFT_PROMPTS))
-    for stage in importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec):
-        served = [stage.forward(spec.whole, prompt) for prompt in ids[:_DRIFT_PROMPTS]]
-        noise = [*[0.0] * (spec.num_layers - 1), np.quantile(_distances(served, recorded), 0.75)]
+            rankings.append(_Ranking.of(stage.lm_head(rows)))
+            progress(len(recorded) / len(ids) / 2)
+    for stage in _quantised_stages(folder, spec):
+        served = [_as_probed(stage, spec.whole, prompt) for prompt in ids]
+        noise = [*[0.0] * (spec.num_layers - 1), _drift(_errors(served, recorded))]
         writer.noise(noise, noise)
+        _drop_doubtful_ids(writer, rankings, stage, served)
     progress(1.0)
 
 
-def _measure_noise(recording: Recording, folder: Path, spec: ModelSpec, progress: Callable[[int], None]) -> None:
-    """Measure how far correct rows deviate from the recorded ones (`admission.qspec.Noise`)."""
+def _measure_noise(
+    recording: Recording, rankings: Sequence[_Ranking], folder: Path, spec: ModelSpec, progress: Callable[[int], None]
+) -> None:
+    """Measure how far correct rows deviate from the recorded ones (`tolerance.Noise`)."""
     own: list[float] = []
     drift: list[float] = []
-    recorded = recording.rows(0, spec.hidden_size)
-    drifting = recorded[:_DRIFT_PROMPTS]
-    for stage in importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec):
+    drifting = recorded = recording.rows(0, spec.hidden_size)
+    for stage in _quantised_stages(folder, spec):
         for layer in range(stage.layers.start, stage.layers.end):
             here = LayerRange(layer, layer + 1)
-            fresh = [stage.forward(here, rows) for rows in recorded[:_OWN_PROMPTS]]
-            drifting = [stage.forward(here, rows) for rows in drifting]
+            fresh = [_as_probed(stage, here, rows) for rows in recorded]
+            drifting = [_as_probed(stage, here, rows) for rows in drifting] if layer else fresh
             recorded = recording.rows(here.end, spec.hidden_size)
-            own.append(np.median(_distances(fresh, recorded)))
-            drift.append(np.quantile(_distances(drifting, recorded), 0.75))  # other experts cause a long tail
+            own.append(_own_noise(_errors(fresh, recorded)))
+            drift.append(_drift(_errors(drifting, recorded)))
             progress(here.end)
+        if stage.layers.end == spec.num_layers:
+            _drop_doubtful_ids(recording.writer, rankings, stage, drifting)
     recording.writer.noise(own, drift)
 
 
-def _distances(got: list[Array], wanted: list[Array]) -> Array:
-    """Return relative errors over each prompt's second half, because probes compare the last rows."""
-    ours, theirs = (np.concatenate([rows[len(rows) // 2 :] for rows in side[: len(got)]]) for side in (got, wanted))
-    return np.linalg.norm(ours - theirs, axis=1) / np.maximum(np.linalg.norm(theirs, axis=1), 1e-30)
+def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
+    """All rows through ``layers``, the last ones as an answer."""
+    n = len(rows)
+    return stage.step(layers, [Item(stage.state(layers), 0, n, n, n - STEPS, rows)], logits=False)[0]
+
+
+def _errors(got: Sequence[Array], wanted: Sequence[Array]) -> Array:
+    """The relative errors of the rows that probes compare, by prompt."""
+    ours, theirs = (np.stack([rows[-COMPARED:] for rows in side]) for side in (got, wanted))
+    if not np.isfinite(ours).all():
+        raise ModelRefused("the model's own result is not finite")
+    return np.linalg.norm(ours - theirs, axis=2) / np.maximum(np.linalg.norm(theirs, axis=2), 1e-30)
+
+
+def _own_noise(errors: Array) -> float:
+    """The root mean square: a row that goes to other experts is rare in one layer, but most do somewhere in a range."""
+    return max(float(np.sqrt(np.mean(errors**2))), least_noise(errors.tolist()))
+
+
+def _drift(errors: Array) -> float:
+    return max(float(np.quantile(errors, 0.75)), least_noise(errors.tolist()))
+
+
+def _drop_doubtful_ids(
+    writer: QspecWriter, rankings: Sequence[_Ranking], stage: Stage, served: Sequence[Array]
+) -> None:
+    """Set those margins to zero that noise has bridged here, or may bridge on a device that rounds otherwise."""
+    shifts = []
+    missed = []
+    for ranking, rows in zip(rankings, served, strict=True):
+        logits = stage.lm_head(rows[-COMPARED:])
+        shifts.append(np.abs(_behind(logits, ranking.ids[-COMPARED:]) - ranking.behind[-COMPARED:]).max(axis=1))
+        missed.append(logits.argmax(axis=1) != ranking.best[-COMPARED:])
+    limits = _SHIFT_FACTOR * np.maximum(shifts, np.quantile(shifts, 0.9))
+    for number, ranking in enumerate(rankings):
+        margins = ranking.margins.copy()
+        probed = margins[-COMPARED:]
+        probed[missed[number] | (probed < limits[number])] = 0.0
+        writer.ends(number, ranking.best.tolist(), margins.tolist())
+
+
+def _quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[Stage]:
+    """All layers as they are served, a few at a time."""
+    found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec)
+    return found
 
 
 def _float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[Stage]:
     """All layers from ``start``, a few at a time, by the engine of the model's dtype."""
     found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).float32_stages(folder, spec, start)
     return found
-
-
-def _put_ends(writer: QspecWriter, prompt: int, logits: Array) -> None:
-    best = np.partition(logits, -2)[:, -2:]
-    writer.ends(prompt, logits.argmax(-1).tolist(), (best[:, 1] - best[:, 0]).tolist())
 
 
 def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:

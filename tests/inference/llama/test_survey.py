@@ -87,8 +87,8 @@ def test_an_uncut_model_is_proven_by_its_last_rows_and_takes_only_ids(uncut):
     _, model = uncut
     qspec = QspecFile(record(model.path), model.spec)
     stage, ids = LlamaStage(model.path, model.spec.whole, threads=1, kv_bytes=32 * MB), np.array(qspec.golden[0].ids)
-    wanted = np.frombuffer(qspec.rows(0, 6, 0, len(ids)), np.float32)
-    error = np.linalg.norm(stage.forward(stage.layers, ids).ravel() - wanted) / np.linalg.norm(wanted)
+    wanted = np.frombuffer(qspec.rows(0, 6, len(ids) - 4, len(ids)), np.float32)
+    error = np.linalg.norm(stage.forward(stage.layers, ids)[-4:].ravel() - wanted) / np.linalg.norm(wanted)
     assert 0 < error < 2 * qspec.noise[1][-1] < 0.2
     with pytest.raises(BadTensor, match="takes token ids"):
         stage.forward(stage.layers, stage.embed(ids))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import struct
 from pathlib import Path
 
@@ -28,6 +29,16 @@ def written(path: Path) -> tuple[tuple[int, ...], ...]:
     return prompts
 
 
+def make_dated(path: Path) -> None:
+    """Give a qspec the header that released versions write."""
+    data = path.read_bytes()
+    end = 8 + int.from_bytes(data[:8], "little")
+    header = json.loads(data[8:end])
+    del header["__metadata__"]["revision"]
+    text = json.dumps(header, separators=(",", ":")).encode()
+    path.write_bytes(len(text).to_bytes(8, "little") + text + data[end:])
+
+
 @given(st.integers(1, 200_000), st.sets(st.integers(0, 100), max_size=40))
 def test_golden_prompts_hang_on_the_vocabulary_alone(vocab_size: int, avoid: set[int]) -> None:
     prompts = golden_prompts(vocab_size, avoid)
@@ -42,6 +53,20 @@ def test_golden_prompts_hang_on_the_vocabulary_alone(vocab_size: int, avoid: set
 def test_golden_prompts_are_the_same_for_ever() -> None:
     """Two versions of meshd in one room record and probe with the same ids."""
     assert golden_prompts(49152, {0, 1, 2})[0] == (1200, 9583, 15401, 6104, 19815, 7553, 2117, 11751, 17258)
+
+
+def test_golden_prompts_start_with_the_begin_token() -> None:
+    assert golden_prompts(1000, {2}, 2) == tuple((2, *ids[1:]) for ids in golden_prompts(1000, {2}))
+
+
+def test_rows_are_not_read_from_a_file_that_has_taken_the_place(tmp_path: Path) -> None:
+    path = tmp_path / "qspec.safetensors"
+    written(path)
+    qspec = QspecFile(path, SPEC)
+    make_dated(path)
+    assert (qspec.dated, QspecFile(path, SPEC).dated) == (False, True)
+    with pytest.raises(ModelRefused, match="replaced"):
+        qspec.rows(0, 1, 0, 4)
 
 
 def test_what_was_put_is_read_back_by_seeking(tmp_path: Path) -> None:

@@ -1,0 +1,62 @@
+"""How far an honest node's results may be from a qspec. The recorder measures that, and probes apply it. Pure.
+
+Errors are relative, one for each row. `admission/qspec.py` says why medians are compared.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from statistics import median, median_low
+from typing import Final
+
+from meshd.vocabulary import LayerRange
+
+PROMPTS: Final = 4  # of one probe
+COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
+STEPS: Final = 3
+WORST: Final = 4.0  # how far beyond the gate one prompt or position may be
+_NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their noise, Q4_K_M as Q8_0 beyond 3.1 times
+_HEADROOM: Final = 1.5  # over the recorder's own worst probe, for devices that round otherwise
+_LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
+_USUAL_GATE: Final = 0.25  # only a measured noise makes a gate wider
+
+ErrorTable = Sequence[Sequence[float]]
+"""The errors of the `COMPARED` rows of each prompt."""
+
+
+@dataclass(frozen=True, slots=True)
+class Noise:
+    """Quantisation noise: the relative error of correct rows against float32, per layer.
+
+    ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
+    GPUs round as much or less.
+    """
+
+    own: tuple[float, ...]
+    drift: tuple[float, ...]
+
+    def gate(self, layers: LayerRange) -> float:
+        """The error that a probe of ``layers`` may show. Errors of layers are independent, so their squares add up. Some models
+        also amplify them; a range gets its share of that."""
+        own = [max(noise, _LEAST_NOISE) for noise in self.own[: layers.end]]
+        drift = self.drift[layers.end - 1]
+        growth = max(0.0, drift / math.hypot(*own) - 1.0) * len(layers) / layers.end
+        estimated = _NOISE_FACTOR * math.hypot(*own[layers.start :]) * (1.0 + growth)
+        measured = _NOISE_FACTOR * max(drift, *own[layers.start :])
+        return min(estimated, max(_USUAL_GATE, measured))
+
+
+def probe_errors(table: ErrorTable) -> tuple[float, float]:
+    """The median error of the cached steps, and the lower median of the worst prompt or position."""
+    middle = median(error for rows in table for error in rows[-STEPS:])
+    worst = max(median_low(group) for group in (*table, *zip(*table, strict=True)))
+    return middle, worst
+
+
+def least_noise(table: ErrorTable) -> float:
+    """The noise at which a node with these errors passes with every choice of prompts, and has room to spare."""
+    probes = map(probe_errors, combinations(table, PROMPTS))
+    return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _NOISE_FACTOR

@@ -1,0 +1,28 @@
+"""Limits that follow from a recorder's errors let that recorder pass."""
+
+from itertools import combinations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from meshd.inference.tolerance import COMPARED, PROMPTS, WORST, Noise, least_noise, probe_errors
+from meshd.vocabulary import LayerRange
+
+TABLES = st.lists(st.lists(st.floats(0.0, 2.0), min_size=COMPARED, max_size=COMPARED), min_size=6, max_size=6)
+
+
+@settings(max_examples=30)
+@given(st.lists(st.tuples(TABLES, TABLES), min_size=1, max_size=3))
+def test_a_recorder_passes_with_every_choice_of_prompts(layers):
+    noise = Noise(*(tuple(map(least_noise, tables)) for tables in zip(*layers, strict=True)))
+    for layer, (alone, so_far) in enumerate(layers):
+        for start, table in ((layer, alone), (0, so_far)):
+            gate = noise.gate(LayerRange(start, layer + 1))
+            for middle, worst in map(probe_errors, combinations(table, PROMPTS)):
+                assert max(middle, worst / WORST) <= gate
+
+
+def test_only_a_measured_noise_opens_the_gate_beyond_a_quarter():
+    layers = LayerRange(0, 100)
+    assert Noise((0.02,) * 100, (0.05,) * 100).gate(layers) == 0.25
+    assert Noise((0.02,) * 100, (0.2,) * 100).gate(layers) == 0.5
