@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import platform
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import trio
@@ -19,7 +19,7 @@ from meshd.config import Config
 from meshd.election.capacity import RUNTIME_MB, capacity_for, measured_capacity_mb
 from meshd.election.settings import ElectionSettings
 from meshd.errors import EngineFailed, UsageError
-from meshd.inference.engines import ENGINES, EngineKind, engine_of
+from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.store import LocalModel
 from meshd.system.python import module_command
@@ -36,13 +36,14 @@ _passed: Final[dict[tuple[str, str, int], float]] = {}  # the results of `tried`
 class Placement:
     """``capacity_mb`` is for weights and KV. ``device`` is what peers see, ``gpu`` the name in the engine's library.
 
-    ``warning`` says why a GPU was passed over, if one was.
+    ``warning`` says why a GPU was passed over, if one was. ``free_mb`` is the memory that an automatic capacity was made of.
     """
 
     capacity_mb: int
     device: str = "cpu"
     gpu: str = ""
     warning: str = ""
+    free_mb: float | None = field(default=None, compare=False)
 
 
 def on_processor(config: Config) -> Placement:
@@ -50,7 +51,16 @@ def on_processor(config: Config) -> Placement:
     if config.capacity_mb is not None:
         return Placement(config.capacity_mb)
     runtime_mb = max((kind.runtime_mb for kind in ENGINES.values() if kind.installed), default=RUNTIME_MB)
-    return Placement(measured_capacity_mb(device.memory().free / MB, runtime_mb))
+    free_mb = device.memory().free / MB
+    return Placement(measured_capacity_mb(free_mb, runtime_mb), free_mb=free_mb)
+
+
+def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
+    """An automatic capacity shrinks if this model's processes take more than was left for them."""
+    if processor.free_mb is None or served.folder is None:
+        return processor
+    most_mb = measured_capacity_mb(processor.free_mb, runtime_mb_of(served.spec))
+    return replace(processor, capacity_mb=min(processor.capacity_mb, most_mb))
 
 
 def choose(config: Config, processor: Placement, gpus: Sequence[device.Gpu], needed_mb: int = 0) -> Placement | None:
@@ -83,6 +93,7 @@ async def place(
     config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
 ) -> Placement:
     """Where the layers of ``served`` run. ``faults`` names the GPUs that have failed with this model, and says how."""
+    processor = _beside_runtime(processor, served)
     if config.device == "cpu":
         return processor
     kind = engine_of(served.spec.dtype) if served.folder is not None else None

@@ -19,6 +19,10 @@ from typing import Final
 from meshd.dtypes import DTYPES
 from meshd.inference.llama_engine.devices import llama_may_have_gpus
 from meshd.inference.llama_engine.location import library_folder, unfinished_mark
+from meshd.vocabulary import MB, ModelSpec
+
+_USUAL_IDS: Final = 49_152  # the vocabulary with which ``runtime_mb`` was measured
+_BYTES_PER_ID: Final = 1100  # the tokenizer twice, the table of grammar masks, and a few rows of logits (measured)
 
 # A backend, as torch's version.py names it -> the device files of its drivers on Linux. ``dxg`` is WSL's, ``nvmap`` a Jetson's.
 _DRIVER_FILES: Final = {"cuda": ("nvidia*", "nvmap", "dxg"), "hip": ("kfd", "dxg"), "xpu": ("dri/renderD*", "dxg")}
@@ -122,3 +126,8 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
 def engine_of(dtype: str) -> EngineKind:
     """The engine for a model of that dtype."""
     return ENGINES[DTYPES[dtype].engine]
+
+
+def runtime_mb_of(spec: ModelSpec) -> int:
+    """What a model's processes take beside its weights and KV: the engine's runtime, and what a large vocabulary adds."""
+    return engine_of(spec.dtype).runtime_mb + max(0, spec.vocab_size - _USUAL_IDS) * _BYTES_PER_ID // MB

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from meshd.config import Config
-from meshd.device import Gpu, processor_features
+from meshd.device import Gpu, Memory, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
-from meshd.hosting.placement import Placement, choose, place
+from meshd.hosting.placement import Placement, choose, on_processor, place
 from meshd.inference.engines import ENGINES, torch_may_have_gpus
 from meshd.inference.gpu_trial import cause_in
 from meshd.inference.llama_engine.devices import unused_features
@@ -36,6 +36,18 @@ SHARED = Gpu("Vulkan0", "vulkan", "", 16000 * MB, integrated=True)
 )
 def test_the_gpu_and_its_capacity(settings, gpus, wanted):
     assert choose(Config(**settings), PROCESSOR, gpus) == wanted
+
+
+def test_an_automatic_capacity_leaves_room_for_a_large_vocabulary(tmp_path, monkeypatch):
+    def capacity_mb(config, vocab_size):
+        served = LocalModel(replace(spec(), vocab_size=vocab_size), tmp_path)
+        once = trio.run(place, config, served, on_processor(config))
+        assert trio.run(place, config, served, once) == once
+        return once.capacity_mb
+
+    monkeypatch.setattr("meshd.device.memory", lambda: Memory(2000 * MB, 2000 * MB))
+    assert 200 < capacity_mb(Config(device="cpu"), 32_000) - capacity_mb(Config(device="cpu"), 262_144) < 300
+    assert capacity_mb(Config(device="cpu", capacity_mb=1900), 262_144) == 1900
 
 
 def test_an_engine_without_gpus_refuses_one():

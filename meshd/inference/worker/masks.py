@@ -26,6 +26,8 @@ _BUILD_S: Final = 0.15
 _BUILD_S_PER_BYTE: Final = 1e-5
 _MOST_BUILD_S: Final = 1.0
 _KEPT_GRAMMARS: Final = 4
+# llguidance's slices save up to 3 ms a token in a JSON string, and take 250 bytes for each id. They change no mask.
+_MOST_SLICED_IDS: Final = 1 << 16
 _CONTROL: Final = b"\xff"  # llguidance's prefix for tokens that match no text
 # Small models fill free whitespace until the context ends.
 _JSON_STYLE: Final = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
@@ -52,7 +54,8 @@ class MaskVocabulary:
         self.tokens = [piece or b"%b<%d>" % (_CONTROL, i) for i, piece in enumerate([*pieces, b""])]
         self.eos_token_id = len(pieces)
         self._encode = encode
-        self._tokenizer = _library().LLTokenizer(_library().TokenizerWrapper(self))
+        slices: list[str] | None = None if len(pieces) <= _MOST_SLICED_IDS else []
+        self._tokenizer = _library().LLTokenizer(_library().TokenizerWrapper(self), slices=slices)
 
     def __call__(self, data: bytes) -> list[int]:
         """Tokenize text that a grammar forces. Longest matches serve where the tokenizer would add a space or normalise."""

@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 from msgspec import structs
 
+from meshd import system
 from meshd.errors import BadTensor, EngineFailed, GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
 from meshd.inference.worker.masks import Masks, MaskVocabulary
@@ -64,7 +65,9 @@ class LogitSampler:
 def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
     from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
 
-    return Encoder(folder).table(vocab_size)
+    table = Encoder(folder).table(vocab_size)
+    system.trim_heap()
+    return table
 
 
 def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:

@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from tokenizers import AddedToken, decoders
-from tokenizers import Tokenizer as Fast
 
 from meshd.errors import CallerError, ModelRefused
 from meshd.inference.text.detokenize import REPLACEMENT
 from meshd.inference.text.piece_table import FALLBACK, MARKUP_ONLY, SILENT, PackedTokens, PieceTable, pack_tokens
 from meshd.inference.text.text import no_infill, too_long
 from meshd.inference.text.tool_formats import MARKUP, THINK_TAGS
+from meshd.inference.text.worker.bpe import load_tokenizer
 from meshd.inference.worker.masks import MaskVocabulary
 from meshd.models.gguf.tokenizer import LIBRARY_KEY, is_of_gguf
 from meshd.models.special_tokens import INFILL_ENDS, INFILL_LAYOUTS, control_tokens, end_texts
@@ -259,9 +259,10 @@ def _byte_level(spelled: str) -> bytes:
 
 
 def _load(folder: Path) -> Any:
-    text = tokenizer_json(folder)
     try:
-        fast = Fast.from_str(text)
+        fast = load_tokenizer(tokenizer_json(folder).encode())
+    except ModelRefused:
+        raise
     except Exception as error:  # the library raises bare Exception for anything it cannot read
         raise ModelRefused(f"{TOKENIZER_FILE} cannot be used: {error}") from error
     # Settings saved from training would truncate or pad prompts.

@@ -40,6 +40,7 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
     except MeshdError as error:
         sock.sendall(messages.pack(_refusal(error)))
         return 1
+    system.trim_heap()
     system.limit_memory(memory_bytes)
     if temporary:
         system.lower_priority(_NICE)
