@@ -330,9 +330,11 @@ class Elector:
         return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
 
     def _gives_way(self, goal: Layout) -> bool:
-        """Whether others serve this node's layers too, or their memory is planned for a model that cannot wait."""
+        """Whether nodes that stay serve these layers too, or their memory is planned for a model that cannot wait."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
-        replicas = counts(self._watch.replicas().values(), self._sizes.num_layers)
+        planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
+        staying = [layers for node, layers in self._watch.replicas().items() if (node, layers) in planned]
+        replicas = counts(staying, self._sizes.num_layers)
         is_spare = 0 not in replicas[self.held.start : self.held.end]
         others = [model for model in goal.models if model.digest != self._spec.digest]
         another_waits = any(model.dedicated or model.demand >= Demand.WAITING for model in others)

@@ -13,7 +13,7 @@ from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch
 from meshd.models.hash_model import parse_hash_model
-from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
+from meshd.vocabulary import Advert, Endpoint, LayerRange, Loading, NodeId, NodeStatus, Offer
 
 ME, A, B = (NodeId(c * 32) for c in "0ab")
 SPEC = parse_hash_model("hash:12").spec
@@ -42,7 +42,7 @@ class Room:
         seen = self._out.tell()
         self._watch.look(self._directory, spec)
         self._out.seek(seen)
-        events = [json.loads(line) for line in self._out.read().splitlines()]
+        events = self.events = [json.loads(line) for line in self._out.read().splitlines()]
         return [(event["ev"], event.get("missing")) for event in events]
 
 
@@ -57,6 +57,16 @@ def test_a_lost_range_is_told_once_and_its_return_too() -> None:
     assert room.after() == [("gap_critical", [[0, 12]])]
     assert room.after(FIRST) == [("gap_critical", [[6, 12]])]
     assert room.after(FIRST, SECOND) == [("covered", None)]
+
+
+def test_layers_that_a_survivor_loads_again_need_no_other_device():
+    room = Room()
+    room.after(FIRST, SECOND)
+    room.after(FIRST)
+    assert room.events[0]["text"].endswith("start a device that holds them")
+    reloading = replace(FIRST.advert.offer, layers=None, loading=Loading(SPEC.whole, "fetching", 0.1))
+    room.after(replace(FIRST, advert=replace(FIRST.advert, offers=(reloading,))))
+    assert room.events[0]["text"].endswith("they are being loaded")
 
 
 def test_a_node_that_leaves_raises_no_alarm_about_itself() -> None:
