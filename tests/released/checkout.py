@@ -8,6 +8,7 @@ from unittest import mock
 
 RELEASED = "61ec246"
 SECOND_RELEASE = "13db2c6"
+THIRD_RELEASE = "a9e1000"
 ROOT = Path(__file__).parents[2]
 
 
