@@ -1,0 +1,146 @@
+/* Runs every kernel on made-up inputs of odd shapes, and hashes the results. All builds must give the hash of the scalar one. */
+#include "kernels.h"
+
+#define RARELY_RUN __attribute__((cold, noinline)) /* so the compiler spends little time on it */
+
+typedef struct { char *free; uint64_t random, hash; int threads; } Trial;
+typedef void Kernel(Call *, int, int);
+
+/* Zeros. */
+RARELY_RUN static void *allocate(Trial *trial, int64_t size) {
+    char *memory = trial->free;
+    trial->free += round_up(size, 64);
+    for (int64_t i = 0; i < size; i++) memory[i] = 0;
+    return memory;
+}
+
+static uint32_t random_below(Trial *trial, int64_t limit) {
+    trial->random = trial->random * 6364136223846793005u + 1442695040888963407u;
+    return (uint32_t)((trial->random >> 32) * (uint64_t)limit >> 32);
+}
+
+/* Random values between -4 and 4. */
+RARELY_RUN static Tensor *tensor(Trial *trial, int type, int64_t ne0, int64_t ne1, int64_t ne2) {
+    int64_t size = type == F16 ? 2 : 4;
+    Tensor *t = allocate(trial, sizeof *t);
+    t->type = type;
+    t->ne[0] = ne0, t->ne[1] = ne1, t->ne[2] = ne2, t->ne[3] = 1;
+    t->nb[0] = size;
+    for (int i = 1; i < 4; i++) t->nb[i] = t->nb[i - 1] * t->ne[i - 1];
+    t->data = allocate(trial, t->nb[3]);
+    for (int64_t i = 0; i < ne0 * ne1 * ne2; i++)
+        if (type == F16) ((uint16_t *)t->data)[i] = (uint16_t)(random_below(trial, 0x4400) | (i % 3 ? 0 : 0x8000));
+        else ((float *)t->data)[i] = (float)random_below(trial, 1 << 23) * 0x1p-20f - 4;
+    return t;
+}
+
+RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, const void *operand, void *scratch) {
+    Call *call = allocate(trial, sizeof *call);
+    call->node = node, call->operand = operand, call->scratch = scratch, call->most_threads = trial->threads;
+    for (int thread = 0; thread < trial->threads; thread++) kernel(call, thread, trial->threads);
+    for (int64_t i = 0; i < node->nb[3] / 4; i++) trial->hash = (trial->hash ^ ((const uint32_t *)node->data)[i]) * 1099511628211u;
+}
+
+RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t experts) {
+    Format format = format_of(type);
+    int64_t width = format.values == 1 ? 45 : format.values == 32 ? 96 : 512, height = 19, used = experts > 1 ? 2 : 1;
+    int64_t blocks = width / format.values * height * experts;
+    uint8_t *plain = allocate(trial, blocks * format.size);
+    for (int64_t i = 0; i < blocks * format.size; i++) plain[i] = (uint8_t)random_below(trial, 256);
+    for (uint8_t *block = plain; block < plain + blocks * format.size; block += format.size) { /* keep the scales finite */
+        block[type == MXFP4 ? 0 : type == Q6_K || format.values == 1 ? format.size - 1 : 1] &= 0xbf;
+        if (type == Q4_K || type == Q5_K) block[3] &= 0xbf;
+    }
+    uint8_t *packed = allocate(trial, blocks / height * PACKED_ROWS * format.size);
+    pack(type, width, height, plain, 0, height * experts, packed);
+
+    Tensor *node = tensor(trial, F32, height, used, rows), *weights = allocate(trial, sizeof *weights);
+    weights->type = type, weights->ne[0] = width, weights->ne[1] = height, weights->ne[2] = experts;
+    node->src[0] = weights, node->src[1] = tensor(trial, F32, width, 1, rows);
+    if (experts > 1) {
+        node->src[2] = tensor(trial, F32, used, rows, 1);
+        for (int64_t i = 0; i < used * rows; i++) ((uint32_t *)node->src[2]->data)[i] = random_below(trial, experts);
+    }
+    void *scratch = allocate(trial, product_scratch(type, width, rows * used, trial->threads));
+    run(trial, quantize, node, NULL, scratch);
+    run(trial, multiply, node, packed, scratch);
+}
+
+RARELY_RUN static void try_attention(Trial *trial, int64_t rows, int64_t width, float cap) {
+    int64_t group = 3, heads = 2, cells = rows + 90;
+    Tensor *node = tensor(trial, F32, width, heads * group, rows);
+    node->src[0] = tensor(trial, F32, width, rows, heads * group);
+    node->src[1] = tensor(trial, F16, width, cells, heads);
+    node->src[2] = tensor(trial, F16, width, cells, heads);
+    node->src[4] = cap != 0 ? tensor(trial, F32, heads * group, 1, 1) : NULL;
+    node->params[0].real = 0.3f, node->params[2].real = cap;
+
+    int32_t *list = allocate(trial, 4 * cells), (*sees)[2] = allocate(trial, 8 * rows), (*tasks)[2] = allocate(trial, 8 * rows * group);
+    for (int32_t i = 0; i < cells; i++) list[i] = (int32_t)random_below(trial, cells);
+    for (int32_t row = 0; row < rows; row++) sees[row][0] = cap != 0 ? row : 0, sees[row][1] = row + 91;
+    int64_t count = 0, queries = 3 + 2 * trial->threads, size = attention_scratch(queries, cells, width);
+    for (int64_t at = 0; at < rows * group; at += queries, count++)
+        tasks[count][0] = (int32_t)at, tasks[count][1] = (int32_t)smaller(at + queries, rows * group);
+    AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count, allocate(trial, size * trial->threads), size};
+    run(trial, attend, node, &plan, NULL);
+}
+
+RARELY_RUN static void try_on_rows(Trial *trial, Kernel *kernel, int64_t rows, int64_t results) {
+    Tensor *node = tensor(trial, F32, results, rows, 1);
+    node->src[0] = tensor(trial, F32, 83, rows, 1);
+    node->src[1] = tensor(trial, F32, 83, rows, 1);
+    node->params[0].real = 9.5f, node->params[2].real = 1.7f, node->params[3].real = 3;
+    run(trial, kernel, node, NULL, NULL);
+}
+
+RARELY_RUN static void try_rope(Trial *trial, int64_t rows, int mode) {
+    int pairs = 19;
+    Tensor *node = tensor(trial, F32, 2 * pairs + 4, 2, rows);
+    node->src[0] = tensor(trial, F32, 2 * pairs + 4, 2, rows);
+    node->src[1] = tensor(trial, F32, 2 * rows, 1, 1);
+    node->params[1].whole = 2 * pairs, node->params[2].whole = mode, node->params[15].whole = 2;
+    for (int64_t i = 0; i < 2 * rows; i++) ((uint32_t *)node->src[1]->data)[i] = random_below(trial, 1 << 20);
+    Frequency *frequencies = allocate(trial, pairs * (int64_t)sizeof *frequencies);
+    for (int i = 0; i < pairs; i++) frequencies[i] = (Frequency){0.159 / (1 + i * i * i), 1.1f, i % 2};
+    void *angles = allocate(trial, 8 * pairs * rows);
+    run(trial, rope_angles, node, frequencies, angles);
+    run(trial, rope, node, NULL, angles);
+}
+
+RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows) {
+    int64_t n = 35, heads = 2;
+    Tensor *node = tensor(trial, F32, n, rows, 1);
+    node->src[0] = tensor(trial, F32, rows + 3, n, 1);
+    node->src[1] = tensor(trial, F32, 4, n, 1);
+    run(trial, ssm_conv, node, NULL, NULL);
+
+    node = tensor(trial, F32, n * heads, rows + n, 1);
+    for (int i = 0; i < 5; i++) node->src[i] = tensor(trial, F32, i < 3 ? n : 1, heads, rows);
+    node->src[5] = tensor(trial, F32, n, n, heads);
+    for (int64_t i = 0; i < heads * rows; i++) ((float *)node->src[3]->data)[i] -= 8; /* or the state grows beyond all bounds */
+    run(trial, gated_delta_net, node, NULL, NULL);
+}
+
+EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
+    static const int types[] = {Q4_K, Q5_K, Q6_K, IQ4_XS, Q8_0, Q5_0, Q4_0, IQ4_NL, MXFP4, F32, F16, BF16};
+    static Kernel *const on_rows[] = {
+        rms_norm, norm, l2_norm, soft_max, argsort, swiglu, geglu, swiglu_oai,
+        unary_sigmoid, unary_silu, unary_gelu, unary_softplus, unary_tanh, unary_exp,
+    };
+    Trial trial = {memory, (uint64_t)rows, 0, threads};
+#define AFRESH(call) (trial.free = memory, call)
+    for (size_t i = 0; i < sizeof types / sizeof *types; i++) {
+        AFRESH(try_product(&trial, types[i], rows, 1));
+        AFRESH(try_product(&trial, types[i], (rows + 3) / 4, 3));
+    }
+    AFRESH(try_attention(&trial, rows, 16, 0));
+    AFRESH(try_attention(&trial, (rows + 3) / 4, 80, 5));
+    for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(&trial, on_rows[i], rows, 83));
+    AFRESH(try_on_rows(&trial, sum_rows, rows, 1));
+    AFRESH(try_on_rows(&trial, top_k, rows, 5));
+    AFRESH(try_rope(&trial, rows, 0));
+    AFRESH(try_rope(&trial, rows, 2));
+    AFRESH(try_recurrent(&trial, rows));
+#undef AFRESH
+    return trial.hash;
+}

@@ -1,0 +1,232 @@
+/* What all kernels share: how they are called, and the few functions that a C library would round in its own way.
+ *
+ * A result's bits depend on its inputs alone: not on the other rows of a batch, the threads, the processor or the operating
+ * system. Sums of integers are exact in any order. Every float operation is written out, and the compiler may not reorder or fuse
+ * any (-ffp-contract=off). No C library is used.
+ *
+ * The kernels trust the shapes of their tensors. operators.py checks them before a call is made.
+ */
+#pragma once
+#include <stddef.h>
+#include <stdint.h>
+
+#ifdef _WIN32
+#define EXPORT __attribute__((dllexport))
+#else
+#define EXPORT __attribute__((visibility("default")))
+#endif
+
+/* An INLINE function is pasted into its caller. Its constant arguments then remove the branches that depend on them. */
+#define INLINE static inline __attribute__((always_inline))
+/* Before a loop: write it out, so that its arrays become registers. */
+#define UNROLL _Pragma("GCC unroll 16")
+#define NO_UNROLL _Pragma("GCC unroll 1")
+/* Before a loop whose rounds are independent, even if its output is its input: use vectors. */
+#ifdef __clang__
+#define ELEMENTWISE _Pragma("clang loop vectorize(assume_safety) interleave_count(2)")
+#else
+#define ELEMENTWISE _Pragma("GCC ivdep")
+#endif
+
+INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
+INLINE int64_t larger(int64_t a, int64_t b) { return a > b ? a : b; }
+INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
+
+/* ---- Calls ---- */
+
+/* ggml's numbers for the types of weights. */
+enum { F32 = 0, F16 = 1, Q4_0 = 2, Q5_0 = 6, Q8_0 = 8, Q4_K = 12, Q5_K = 13, Q6_K = 14, IQ4_NL = 20, IQ4_XS = 23, BF16 = 30, MXFP4 = 39 };
+
+/* A node of ggml's graph: `GgmlTensor` in ggml.py. `ne` is the shape from the innermost dimension on, `nb` the strides in bytes. */
+typedef struct Tensor {
+    int32_t type;
+    void *buffer;
+    int64_t ne[4], nb[4];
+    int32_t op;
+    union { int32_t whole; float real; } params[16];
+    int32_t flags;
+    const struct Tensor *src[10], *view_src;
+    size_t view_offset;
+    char *data, name[64];
+    void *extra;
+    char padding[8];
+} Tensor;
+
+/* One call of a kernel: `KernelCall` in native.py. To ggml it is the node `shell`, a custom operator that all its threads run. */
+typedef struct {
+    Tensor shell;
+    const Tensor *node;  /* what to compute, and where to put it */
+    const void *operand; /* what the kernel needs beside the node's sources */
+    void *scratch;
+    int64_t most_threads; /* for which the scratch has room; further ones leave at once */
+    int64_t taken;        /* see `take` */
+} Call;
+
+#define KERNEL(name) EXPORT void name(Call *call, int thread, int threads)
+
+/* The number of the next of `count` tasks that no thread has taken, or -1. The last thread to hear -1 rewinds the counter. */
+INLINE int64_t take(Call *call, int64_t count, int threads) {
+    int64_t task = __atomic_fetch_add(&call->taken, 1, __ATOMIC_RELAXED);
+    if (task == count + smaller(threads, call->most_threads) - 1) __atomic_store_n(&call->taken, 0, __ATOMIC_RELAXED);
+    return task < count ? task : -1;
+}
+
+/* A loop over this thread's equal share of range(count). */
+#define FOR_SHARE(i, count) for (int64_t i = (count) * thread / threads, i##_end = (count) * (thread + 1) / threads; i < i##_end; i++)
+
+INLINE int64_t rows_of(const Tensor *t) { return t->ne[1] * t->ne[2] * t->ne[3]; }
+
+/* t[i3, i2, i1, :] */
+INLINE void *row_at(const Tensor *t, int64_t i1, int64_t i2, int64_t i3) { return t->data + i1 * t->nb[1] + i2 * t->nb[2] + i3 * t->nb[3]; }
+
+/* t.reshape(-1, width)[row] */
+INLINE void *row_of(const Tensor *t, int64_t row) { return row_at(t, row % t->ne[1], row / t->ne[1] % t->ne[2], row / t->ne[1] / t->ne[2]); }
+
+/* ---- Products: products.c, or scalar.c ---- */
+
+/* A row of weights consists of blocks. A block has `values` weights in `size` bytes, `head` of which are its float scales. */
+typedef struct { int values, size, head; } Format;
+
+INLINE Format format_of(int type) {
+    switch (type) {
+    case Q4_K: return (Format){256, 144, 4};
+    case Q5_K: return (Format){256, 176, 4};
+    case Q6_K: return (Format){256, 210, 2};
+    case IQ4_XS: return (Format){256, 136, 4};
+    case Q8_0: return (Format){32, 34, 2};
+    case Q5_0: return (Format){32, 22, 2};
+    case Q4_0: case IQ4_NL: return (Format){32, 18, 2};
+    case MXFP4: return (Format){32, 17, 1};
+    case F32: return (Format){1, 4, 0};
+    default: return (Format){1, 2, 2};
+    }
+}
+
+INLINE int64_t bytes_in(int type, int64_t weights) { return weights / format_of(type).values * format_of(type).size; }
+
+/* What the sixteen codes of these types stand for. */
+static const int8_t IQ4_VALUES[16] = {-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113};
+static const int8_t MXFP4_VALUES[16] = {0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12};
+
+enum { PACKED_ROWS = 32, MOST_EXPERTS = 1024 };
+
+/* Copy `count` rows of a GGUF tensor, beginning with row `first`, into the order in which `multiply` reads them. The tensor has
+ * matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS) rows. */
+EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count, uint8_t *packed);
+/* The scratch that a product of `rows` inputs needs. With experts, each token counts once for each expert that it uses. */
+EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t threads);
+/* A product is two calls with one scratch. The operand of the second is the packed weights. */
+KERNEL(quantize);
+KERNEL(multiply);
+
+/* The input of a product's row. With experts (`src[2]` lists them), the rows are each token's experts in turn. */
+INLINE const float *input_of(const Tensor *node, int64_t row) {
+    const Tensor *inputs = node->src[1], *ids = node->src[2];
+    return ids ? row_at(inputs, row % ids->ne[0] % inputs->ne[1], row / ids->ne[0], 0) : row_of(inputs, row);
+}
+
+/* Which matrix multiplies that row, or -1 if the model names one that it does not have. Such a row's result is NaN. */
+INLINE int expert_of(const Tensor *node, int64_t row) {
+    const Tensor *ids = node->src[2];
+    int32_t expert = ids ? ((const int32_t *)row_at(ids, row / ids->ne[0], 0, 0))[row % ids->ne[0]] : 0;
+    return expert >= 0 && expert < node->src[0]->ne[2] ? expert : -1;
+}
+
+/* ---- Attention: attention.c, or scalar.c ---- */
+
+/* The operand of `attend`: `AttentionPlan` in attention.py. A *query* is one head of one row. The queries of a head of the cache
+ * are numbered row by row. */
+typedef struct {
+    const int32_t *cells;       /* of the cache, in the order of their positions */
+    const int32_t (*sees)[2];   /* for each row, the part [begin, end) of `cells` that it attends to */
+    const int32_t (*tasks)[2];  /* queries [begin, end) that are computed together; they belong to one session */
+    int64_t task_count;
+    char *scratch;              /* `scratch_size` bytes for each thread */
+    int64_t scratch_size;
+} AttentionPlan;
+
+/* The scratch of one thread, for tasks of so many queries and cells. `width` is that of a key or a value, whichever is larger. */
+EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width);
+KERNEL(attend);
+
+/* ---- The small operators: operators.c ---- */
+
+/* The operand of `rope_angles` has one of these for each pair of values. `axis` says which of a token's positions turns it. */
+typedef struct { double turns; float magnitude; int32_t axis; } Frequency;
+
+KERNEL(rms_norm); KERNEL(norm); KERNEL(l2_norm); KERNEL(sum_rows); KERNEL(soft_max); KERNEL(argsort); KERNEL(top_k);
+KERNEL(unary_sigmoid); KERNEL(unary_silu); KERNEL(unary_gelu); KERNEL(unary_softplus); KERNEL(unary_tanh); KERNEL(unary_exp);
+KERNEL(swiglu); KERNEL(geglu); KERNEL(swiglu_oai); KERNEL(rope_angles); KERNEL(rope); KERNEL(ssm_conv); KERNEL(gated_delta_net);
+
+/* ---- The check of a build: fingerprint.c ---- */
+
+enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
+
+/* A hash of what every kernel makes of made-up inputs, with up to FINGERPRINT_ROWS rows. The threads take turns. */
+EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_BYTES]);
+
+/* ---- Arithmetic ---- */
+
+#define INFINITY __builtin_inff()
+#define NAN __builtin_nanf("")
+/* Adding this to a float below 2^22 rounds it to the nearest integer, which is then in the low bits. */
+#define ROUNDER 0x1.8p23f
+
+/* a * b + c, rounded once. */
+INLINE float fused(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
+INLINE uint32_t bits_of(float x) { return (union { float real; uint32_t bits; }){.real = x}.bits; }
+INLINE float from_bits(uint32_t bits) { return (union { float real; uint32_t bits; }){.bits = bits}.real; }
+
+/* e^x with an error of 2e-7. Below e^-69 it is 0, because products with smaller numbers are slow. */
+INLINE float exponential(float x) {
+    float clamped = x < -69 ? -69 : x > 88 ? 88 : x;
+    float rounded = fused(clamped, 1.44269504f, ROUNDER);
+    float n = rounded - ROUNDER;
+    float rest = fused(n, 2.12194440e-4f, fused(n, -0.693359375f, clamped)); /* x - n ln 2 */
+    float series = fused(rest, 1.f / 720, 1.f / 120);
+    series = fused(rest, series, 1.f / 24);
+    series = fused(rest, series, 1.f / 6);
+    series = fused(rest, series, 0.5f);
+    series = fused(rest, series, 1);
+    series = fused(rest, series, 1);
+    float power = from_bits((bits_of(rounded) + 127) << 23); /* 2^n */
+    return x < -69 ? 0 : series * power;
+}
+
+INLINE float hyperbolic_tangent(float x) { return 1 - 2 / (exponential(2 * x) + 1); }
+
+/* An integer that sorts as the float does. A compiler may compare integers in any order, and so with vectors. */
+INLINE int32_t mirror_negative(int32_t bits) { return bits ^ (bits >> 31 & 0x7fffffff); }
+INLINE int32_t ordered(float x) { return mirror_negative((int32_t)bits_of(x)); }
+
+INLINE float maximum(const float *x, int64_t n, float at_least) {
+    int32_t most = ordered(at_least);
+    for (int64_t i = 0; i < n; i++) most = ordered(x[i]) > most ? ordered(x[i]) : most;
+    return from_bits((uint32_t)mirror_negative(most));
+}
+
+/* Softmax without its last step: replace scores by weights, and return the factor that makes their sum 1. A `sink` is one more
+ * score, which has no weight. The sum is taken in whole multiples of 2^-30, so scores of -INFINITY may stand anywhere. */
+INLINE float softmax_weights(float *scores, int64_t n, float sink) {
+    float top = maximum(scores, n, sink);
+    top = top == -INFINITY ? 0 : top;
+    float sunk = exponential(sink - top);
+    int64_t sum = sunk > 0 ? (int32_t)(sunk * 0x1p30f) : 0;
+    for (int64_t i = 0; i < n; i++) {
+        scores[i] = exponential(scores[i] - top);
+        sum += (int32_t)((scores[i] > 0 ? scores[i] : 0) * 0x1p30f);
+    }
+    return sum ? 0x1p30f / (float)sum : 0;
+}
+
+/* Round `n` inputs to 8 bits, and return their scale. What is not finite makes the scale so. */
+INLINE float round_to_bytes(const float *x, int n, int8_t *restrict bytes) {
+    uint32_t most = 0;
+    for (int i = 0; i < n; i++) {
+        uint32_t magnitude = bits_of(x[i]) & 0x7fffffff;
+        most = magnitude > most ? magnitude : most;
+    }
+    float inverse = from_bits(most) > 1e-30f ? 127 / from_bits(most) : 0;
+    for (int i = 0; i < n; i++) bytes[i] = (int8_t)bits_of(x[i] * inverse + ROUNDER);
+    return from_bits(most) / 127;
+}

@@ -1,0 +1,218 @@
+/* The small operators whose last bits differ between builds of llama.cpp. Each computes what ggml's of that name does.
+ *
+ * They are plain loops, and so their own definition. The compiler uses vectors where that changes no bit. A result may lie where
+ * its input does.
+ */
+#include "kernels.h"
+
+/* ---- Sums ---- */
+
+/* A long sum is taken as 16 sums of every 16th term, which are then added in pairs. */
+typedef float Sums __attribute__((vector_size(64), aligned(4), may_alias));
+
+INLINE float total(const Sums *sums) {
+    typedef float Eight __attribute__((vector_size(32)));
+    typedef float Four __attribute__((vector_size(16)));
+    Eight eight = __builtin_shufflevector(*sums, *sums, 0, 1, 2, 3, 4, 5, 6, 7) + __builtin_shufflevector(*sums, *sums, 8, 9, 10, 11, 12, 13, 14, 15);
+    Four four = __builtin_shufflevector(eight, eight, 0, 1, 2, 3) + __builtin_shufflevector(eight, eight, 4, 5, 6, 7);
+    return (four[0] + four[2]) + (four[1] + four[3]);
+}
+
+INLINE float dot(const float *a, const float *b, int64_t n) {
+    Sums sums = {0};
+    float rest = 0;
+    for (int64_t i = 0; i + 16 <= n; i += 16) sums += *(const Sums *)(a + i) * *(const Sums *)(b + i);
+    NO_UNROLL for (int64_t i = n - n % 16; i < n; i++) rest += a[i] * b[i];
+    return total(&sums) + rest;
+}
+
+static float sum(const float *x, int64_t n) {
+    Sums sums = {0};
+    float rest = 0;
+    for (int64_t i = 0; i + 16 <= n; i += 16) sums += *(const Sums *)(x + i);
+    NO_UNROLL for (int64_t i = n - n % 16; i < n; i++) rest += x[i];
+    return total(&sums) + rest;
+}
+
+static void scale(float *y, const float *x, int64_t n, float factor) {
+    ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = x[i] * factor;
+}
+
+/* ---- Operators on rows ---- */
+
+/* Defines a kernel whose body turns the `n` values `x` of each row into that row `y` of the result. */
+#define ROW_KERNEL(name) \
+    INLINE void name##_row(const Tensor *node, const float *x, int64_t n, float *y); \
+    KERNEL(name) { \
+        const Tensor *node = call->node; \
+        FOR_SHARE(row, rows_of(node)) name##_row(node, row_of(node->src[0], row), node->src[0]->ne[0], row_of(node, row)); \
+    } \
+    INLINE void name##_row(__attribute__((unused)) const Tensor *node, const float *x, int64_t n, float *y)
+
+ROW_KERNEL(rms_norm) { scale(y, x, n, 1 / __builtin_sqrtf(dot(x, x, n) / (float)n + node->params[0].real)); }
+
+ROW_KERNEL(norm) {
+    float mean = sum(x, n) / (float)n;
+    ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = x[i] - mean;
+    rms_norm_row(node, y, n, y);
+}
+
+ROW_KERNEL(l2_norm) {
+    float length = __builtin_sqrtf(dot(x, x, n)), least = node->params[0].real;
+    scale(y, x, n, 1 / (length < least ? least : length));
+}
+
+ROW_KERNEL(sum_rows) { *y = sum(x, n); }
+
+ROW_KERNEL(soft_max) {
+    scale(y, x, n, node->params[0].real);
+    scale(y, y, n, softmax_weights(y, n, -INFINITY));
+}
+
+/* The indices of a row's largest values, the largest first; for an ascending `argsort`, of the smallest. Of equal values the first
+ * wins. A value's place is the number of those before it, which is quick enough for a row of experts. */
+INLINE void rank(const float *x, int64_t n, int descending, int32_t *indices, int64_t wanted) {
+    for (int32_t i = 0; i < n; i++) {
+        int32_t flip = descending ? 0 : -1, own = ordered(x[i]) ^ flip, place = 0;
+        for (int32_t j = 0; j < n; j++) place += j < i ? (ordered(x[j]) ^ flip) >= own : (ordered(x[j]) ^ flip) > own;
+        if (place < wanted) indices[place] = i;
+    }
+}
+
+ROW_KERNEL(argsort) { rank(x, n, node->params[0].whole, (int32_t *)y, n); }
+ROW_KERNEL(top_k) { rank(x, n, 1, (int32_t *)y, node->ne[0]); }
+
+/* ---- Activations ---- */
+
+INLINE float sigmoid_of(float x) { return 1 / (1 + exponential(-x)); }
+INLINE float silu_of(float x) { return x / (1 + exponential(-x)); }
+INLINE float gelu_of(float x) { return x / (1 + exponential(-1.59576912f * x * fused(0.044715f * x, x, 1))); }
+
+/* log(1 + e^x) = max(x, 0) + 2 artanh(z), whose series needs seven terms. */
+INLINE float softplus_of(float x) {
+    float small = exponential(-__builtin_fabsf(x)), z = small / (2 + small), series = 0;
+    UNROLL for (int term = 13; term > 0; term -= 2) series = fused(series, z * z, 2 / (float)term);
+    return fused(series, z, x > 0 ? x : 0);
+}
+
+#define ACTIVATION(name, function) ROW_KERNEL(name) { ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = function(x[i]); }
+ACTIVATION(unary_sigmoid, sigmoid_of)
+ACTIVATION(unary_silu, silu_of)
+ACTIVATION(unary_gelu, gelu_of)
+ACTIVATION(unary_softplus, softplus_of)
+ACTIVATION(unary_tanh, hyperbolic_tangent)
+ACTIVATION(unary_exp, exponential)
+
+/* A gated linear unit takes its `gate` and `up` from two sources, or from the halves of one. */
+#define GATED(name, result) \
+    KERNEL(name) { \
+        const Tensor *node = call->node; \
+        int64_t n = node->ne[0], swapped = node->params[1].whole != 0; \
+        __attribute__((unused)) float alpha = node->params[2].real, limit = node->params[3].real; \
+        FOR_SHARE(row, rows_of(node)) { \
+            const float *first = row_of(node->src[0], row); \
+            const float *gates = node->src[1] ? first : first + n * swapped; \
+            const float *ups = node->src[1] ? row_of(node->src[1], row) : first + n * !swapped; \
+            float *y = row_of(node, row); \
+            ELEMENTWISE for (int64_t i = 0; i < n; i++) { float gate = gates[i], up = ups[i]; y[i] = result; } \
+        } \
+    }
+
+INLINE float at_most(float x, float limit) { return x > limit ? limit : x; }
+INLINE float clamp(float x, float limit) { return x < -limit ? -limit : at_most(x, limit); }
+
+GATED(swiglu, silu_of(gate) * up)
+GATED(geglu, gelu_of(gate) * up)
+GATED(swiglu_oai, at_most(gate, limit) * sigmoid_of(alpha * at_most(gate, limit)) * (clamp(up, limit) + 1))
+
+/* ---- Rotary positions ---- */
+
+/* sin(2 pi turns), by its series around the nearest half turn. */
+INLINE double sine(double turns) {
+    double halves = (2 * turns + 0x1.8p52) - 0x1.8p52, wholes = (halves / 2 + 0x1.8p52) - 0x1.8p52;
+    double x = (turns - halves / 2) * 6.283185307179586, series = 1;
+    UNROLL for (int term = 14; term > 0; term -= 2) series = 1 - series * (x * x) * (1. / (term * (term + 1)));
+    return halves == 2 * wholes ? x * series : -x * series;
+}
+
+/* Fills the scratch with each token's cosines, and then its sines. All layers with the same rotation share them. */
+KERNEL(rope_angles) {
+    const Tensor *node = call->node;
+    const Frequency *frequencies = call->operand;
+    const int32_t *positions = (const int32_t *)node->src[1]->data;
+    int64_t pairs = node->params[1].whole / 2, tokens = node->ne[2];
+    FOR_SHARE(token, tokens) {
+        float *cosines = (float *)call->scratch + 2 * pairs * token, *sines = cosines + pairs;
+        ELEMENTWISE for (int64_t i = 0; i < pairs; i++) {
+            double turns = positions[frequencies[i].axis * tokens + token] * frequencies[i].turns;
+            cosines[i] = (float)sine(turns + 0.25) * frequencies[i].magnitude;
+            sines[i] = (float)sine(turns) * frequencies[i].magnitude;
+        }
+    }
+}
+
+/* Pair i is x[i * step] and the value `apart` after it. */
+INLINE void rotate(float *y, const float *x, const float *cosines, int64_t pairs, int64_t step, int64_t apart) {
+    ELEMENTWISE for (int64_t i = 0; i < pairs; i++) {
+        float first = x[i * step], second = x[i * step + apart], cos = cosines[i], sin = cosines[pairs + i];
+        y[i * step] = fused(first, cos, -(second * sin));
+        y[i * step + apart] = fused(first, sin, second * cos);
+    }
+}
+
+KERNEL(rope) {
+    const Tensor *node = call->node;
+    int64_t pairs = node->params[1].whole / 2, offset = node->params[15].whole, neighbours = node->params[2].whole == 0;
+    FOR_SHARE(row, rows_of(node)) {
+        const float *x = row_of(node->src[0], row), *cosines = (const float *)call->scratch + 2 * pairs * (row / node->ne[1] % node->ne[2]);
+        float *y = row_of(node, row);
+        if (x != y && 2 * pairs < node->ne[0]) scale(y, x, node->ne[0], 1);
+        if (neighbours) rotate(y + offset, x + offset, cosines, pairs, 2, 1);
+        else rotate(y + offset, x + offset, cosines, pairs, 1, pairs);
+    }
+}
+
+/* ---- Recurrent layers ---- */
+
+/* Each channel's last few inputs, times that channel's weights. */
+KERNEL(ssm_conv) {
+    const Tensor *node = call->node, *inputs = node->src[0], *weights = node->src[1];
+    int64_t taps = weights->ne[0], tokens = node->ne[1], groups = round_up(node->ne[0], 16) / 16;
+    FOR_SHARE(task, groups * node->ne[2]) {
+        int64_t sequence = task / groups, first = task % groups * 16;
+        for (int64_t token = 0; token < tokens; token++)
+            for (int64_t channel = first; channel < smaller(first + 16, node->ne[0]); channel++) {
+                const float *x = (const float *)row_at(inputs, channel, sequence, 0) + token, *w = row_at(weights, channel, 0, 0);
+                float result = 0;
+                for (int64_t i = 0; i < taps; i++) result = fused(x[i], w[i], result);
+                ((float *)row_at(node, token, sequence, 0))[channel] = result;
+            }
+    }
+}
+
+/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024), token by token. The result is all outputs, and then all new states. */
+KERNEL(gated_delta_net) {
+    const Tensor *node = call->node, *q = node->src[0], *k = node->src[1], *v = node->src[2];
+    const Tensor *gates = node->src[3], *betas = node->src[4], *states = node->src[5];
+    int64_t n = v->ne[0], heads = v->ne[1], tokens = v->ne[2], sequences = v->ne[3];
+    float shrink = 1 / __builtin_sqrtf((float)n);
+    FOR_SHARE(task, heads * sequences) {
+        int64_t head = task % heads, sequence = task / heads;
+        const float *old = (const float *)row_at(states, 0, 0, sequence) + head * n * n;
+        float *state = (float *)node->data + (sequences * tokens * heads + task * n) * n;
+        for (int64_t token = 0; token < tokens; token++, old = state) {
+            const float *query = row_at(q, head % q->ne[1], token, sequence / (sequences / q->ne[3]));
+            const float *key = row_at(k, head % k->ne[1], token, sequence / (sequences / k->ne[3]));
+            const float *value = row_at(v, head, token, sequence);
+            float decay = exponential(*(const float *)row_at(gates, head, token, sequence));
+            float beta = *(const float *)row_at(betas, head, token, sequence);
+            float *out = (float *)node->data + ((sequence * tokens + token) * heads + head) * n;
+            for (int64_t j = 0; j < n; j++) out[j] = (value[j] - decay * dot(old + j * n, key, n)) * beta;
+            for (int64_t j = 0; j < n; j++) {
+                float delta = out[j], *row = state + j * n;
+                ELEMENTWISE for (int64_t i = 0; i < n; i++) row[i] = fused(key[i], delta, old[j * n + i] * decay);
+                out[j] = dot(row, query, n) * shrink;
+            }
+        }
+    }
+}

@@ -1,0 +1,364 @@
+/* Matrix products, with or without experts. scalar.c defines their arithmetic; this file gives the same bits quickly.
+ *
+ * LANES rows of weights form a *tile*, in which their bytes are interleaved so that one lane of a vector is one output. No sum then
+ * crosses lanes, and the width of a vector does not show in the result. A *span* of 256 weights of each row is unpacked into a
+ * form that all types share, and then multiplied by all rows of inputs. So a few more rows cost little.
+ */
+#include "vectors.h"
+
+enum {
+    SPAN = 256,
+    GROUP = 32,           /* weights of a span that are unpacked together */
+    ROWS = REGISTERS / 4, /* of inputs whose sums stay in registers */
+    BATCH = 128,          /* of inputs that use one unpacked span */
+    TASK_BYTES = 1 << 17, /* of weights that a thread takes at once */
+    AHEAD_BYTES = 4096,   /* weights are asked for so long before their use */
+    NIBBLES = 0x0f0f0f0f, /* the low half of each byte */
+};
+
+/* ---- Weights ----
+ * A block of a tile holds the GGUF blocks of its rows. Each field of the head, and then each word of four bytes, comes once for
+ * every row. So packed weights are as large as in the file. */
+
+/* Q5_0 has the fifth bit of weight 4k + i at bit 4k + i. At bit 8i + k it is in the weight's own byte. */
+INLINE uint32_t spread_fifth_bits(uint32_t bits) {
+    uint32_t spread = 0;
+    UNROLL for (int k = 0; k < 8; k++) spread |= ((bits >> 4 * k & 15) * 0x00204081 & 0x01010101) << k;
+    return spread;
+}
+
+INLINE void pack_block(int type, const uint8_t *from, int lane, uint8_t *to) {
+    Format format = format_of(type);
+    const uint8_t *head = type == Q6_K ? from + format.size - format.head : from;
+    const uint8_t *body = type == Q6_K ? from : from + format.head;
+    int field = format.head == 1 ? 1 : 2;
+    for (int at = 0; at < format.head; at += field) __builtin_memcpy(to + at * LANES + lane * field, head + at, field);
+    _Pragma("GCC unroll 4") for (int at = 0; at < format.size - format.head; at += 4) {
+        uint32_t word = LOAD(uint32_t, body + at);
+        if (type == Q5_0 && at == 0) word = spread_fifth_bits(word);
+        __builtin_memcpy(to + (format.head + at) * LANES + lane * 4, &word, 4);
+    }
+}
+
+/* Calls `function(TYPE, ...)` with the type as a constant, so that each type gets its own code. */
+#define WITH_TYPE(type, function, ...) \
+    switch (type) { \
+    case Q4_K: function(Q4_K, __VA_ARGS__); break; \
+    case Q5_K: function(Q5_K, __VA_ARGS__); break; \
+    case Q6_K: function(Q6_K, __VA_ARGS__); break; \
+    case IQ4_XS: function(IQ4_XS, __VA_ARGS__); break; \
+    case Q8_0: function(Q8_0, __VA_ARGS__); break; \
+    case Q5_0: function(Q5_0, __VA_ARGS__); break; \
+    case Q4_0: function(Q4_0, __VA_ARGS__); break; \
+    case IQ4_NL: function(IQ4_NL, __VA_ARGS__); break; \
+    case MXFP4: function(MXFP4, __VA_ARGS__); break; \
+    case F32: function(F32, __VA_ARGS__); break; \
+    case F16: function(F16, __VA_ARGS__); break; \
+    case BF16: function(BF16, __VA_ARGS__); break; \
+    }
+
+INLINE void pack_row(int type, int64_t blocks, const uint8_t *row, int lane, uint8_t *tile) {
+    int64_t size = format_of(type).size;
+    NO_UNROLL for (int64_t b = 0; b < blocks; b++) pack_block(type, row + b * size, lane, tile + b * size * LANES);
+}
+
+EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count, uint8_t *packed) {
+    int64_t blocks = width / format_of(type).values, row_size = bytes_in(type, width);
+    for (int64_t i = 0; i < count; i++) {
+        int64_t row = (first + i) / height * round_up(height, PACKED_ROWS) + (first + i) % height;
+        int lane = (int)(row % LANES);
+        WITH_TYPE(type, pack_row, blocks, rows + i * row_size, lane, packed + (row - lane) * row_size)
+    }
+}
+
+/* Word `index` of a block's body, for every row. */
+INLINE words word(int type, const uint8_t *block, int64_t index) { return LOAD(words, block + (format_of(type).head + 4 * index) * LANES); }
+
+/* `unpack` gives weights of so many bits, which are too large by a bias. */
+INLINE int bits_in(int type) { return type == Q4_K || type == Q4_0 ? 4 : type == Q5_K || type == Q5_0 || type == MXFP4 ? 5 : type == Q6_K ? 6 : 8; }
+INLINE int bias_of(int type) { return type == Q4_K || type == Q5_K ? 0 : bits_in(type) == 8 ? BYTE_BIAS : 1 << (bits_in(type) - 1); }
+
+/* Weights 4k to 4k + 3 of a block's `group` of 32, as one byte each. */
+INLINE words unpack(int type, const uint8_t *block, uint32_t group, int k) {
+#define NIBBLE(index, high) (word(type, block, index) >> 4 * (high) & NIBBLES)
+    switch (type) {
+    case Q4_K: return NIBBLE(3 + group / 2 * 8 + k, group % 2);
+    case Q5_K: return NIBBLE(11 + group / 2 * 8 + k, group % 2) | (word(type, block, 3 + k) >> group & 0x01010101) << 4;
+    case Q6_K:
+        return NIBBLE(group / 4 * 16 + group % 2 * 8 + k, group / 2 % 2) | (word(type, block, 32 + group / 4 * 8 + k) >> group % 4 * 2 & 0x03030303) << 4;
+    case IQ4_XS: return look_up(IQ4_VALUES, BYTE_BIAS, NIBBLE(1 + 4 * group + k % 4, k / 4));
+    case Q8_0: return word(type, block, k) ^ BYTE_BIAS * 0x01010101u;
+    case Q5_0: return NIBBLE(1 + k % 4, k / 4) | (word(type, block, 0) >> k & 0x01010101) << 4;
+    case Q4_0: return NIBBLE(k % 4, k / 4);
+    case IQ4_NL: return look_up(IQ4_VALUES, BYTE_BIAS, NIBBLE(k % 4, k / 4));
+    default: return look_up(MXFP4_VALUES, bias_of(MXFP4), NIBBLE(k % 4, k / 4));
+    }
+#undef NIBBLE
+}
+
+/* The integer scale of a block's part `index`; Q6_K has 16 parts and the others 8. With `minimum`, its minimum instead. */
+INLINE ints scale_of(int type, const uint8_t *block, int index, int minimum) {
+    int shift = index % 4 * 8;
+    if (type == Q6_K) return (ints)(word(type, block, 48 + index / 4) << (24 - shift)) >> 24;
+    if (type == IQ4_XS) return (ints)((word(type, block, 0) >> 4 * index & 15) | (from_shorts(block + 2 * LANES) >> 2 * index & 3) << 4) - 32;
+    words first = word(type, block, minimum), low = word(type, block, 2) >> 4 * minimum;
+    words four = index < 4 ? first : (low & NIBBLES) | (first >> 2 & 0x30303030);
+    return (ints)(four >> shift & 63);
+}
+
+INLINE floats block_scale(int type, const uint8_t *block) {
+    if (type != MXFP4) return from_halves(block);
+    words exponent = from_bytes(block), tiny = (words)(exponent < 2);
+    return (floats)((tiny & (exponent + 1) << 21) | (~tiny & (exponent - 1) << 23));
+}
+
+/* A span of a tile. A block of 256 has one float scale, and integer scales for its parts. Blocks of 32 have a float scale each. */
+typedef struct {
+    words weights[SPAN / 4];
+    floats scales[SPAN / GROUP];
+    ints part_scales[16];
+    words pairs[8];       /* of int16, which multiply the sums of the parts' inputs: minimums, or else the parts' scales */
+    floats minimum_scale; /* negated */
+} Span;
+
+INLINE int has_minimums(int type) { return type == Q4_K || type == Q5_K; }
+INLINE int parts_in(int type) { return type == Q6_K ? 16 : 8; }
+
+INLINE void prefetch(const uint8_t *weights, int size) {
+    UNROLL for (int at = 0; at < size; at += 64) __builtin_prefetch(weights + AHEAD_BYTES + at);
+}
+
+INLINE void unpack_span(int type, const uint8_t *block, int64_t groups, Span *restrict span) {
+    int size = format_of(type).size * LANES;
+    if (format_of(type).values == GROUP)
+        NO_UNROLL for (int64_t group = 0; group < groups; group++, block += size) {
+            prefetch(block, size);
+            UNROLL for (int k = 0; k < 8; k++) span->weights[8 * group + k] = unpack(type, block, 0, k);
+            span->scales[group] = block_scale(type, block);
+        }
+    if (format_of(type).values != SPAN) return;
+    NO_UNROLL for (uint32_t two = 0; two < 4; two++) {
+        prefetch(block + two * size / 4, size / 4);
+        UNROLL for (int k = 0; k < 16; k++) span->weights[16 * two + k] = unpack(type, block, 2 * two + k / 8u, k % 8);
+    }
+    UNROLL for (int part = 0; part < parts_in(type); part++) span->part_scales[part] = as_scale(scale_of(type, block, part, 0));
+    UNROLL for (int part = 0; part < parts_in(type); part += 2) {
+        words even = (words)scale_of(type, block, part, has_minimums(type));
+        words odd = (words)scale_of(type, block, part + 1, has_minimums(type));
+        span->pairs[part / 2] = (even & 0xffff) | odd << 16;
+    }
+    span->scales[0] = block_scale(type, block);
+    if (has_minimums(type)) span->minimum_scale = -from_halves(block + 2 * LANES);
+}
+
+/* ---- Inputs ----
+ * They are rounded to bytes in the blocks of the weights. The scratch has span 0 of all rows, then span 1, and so on. */
+
+typedef struct {
+    int8_t bytes[SPAN];
+    float scales[SPAN / GROUP];
+    union {
+        int16_t sums[16];            /* of the parts of a block of 256 */
+        int32_t unbias[SPAN / GROUP]; /* -bias * sum, of each block of 32 */
+    };
+} Input;
+
+INLINE int64_t input_size(int type) { return format_of(type).values == 1 ? SPAN * sizeof(float) : sizeof(Input); }
+
+INLINE int sum_of(const int8_t *bytes, int n) {
+    int16_t sum = 0;
+    for (int i = 0; i < n; i++) sum += bytes[i];
+    return sum;
+}
+
+static void quantize_span(int type, const float *x, int64_t count, Input *restrict input) {
+    if (format_of(type).values == SPAN) {
+        input->scales[0] = round_to_bytes(x, SPAN, input->bytes);
+        NO_UNROLL for (int part = 0; part < 16; part++) input->sums[part] = (int16_t)sum_of(input->bytes + 16 * part, 16);
+        if (parts_in(type) == 8) for (int part = 0; part < 8; part++) input->sums[part] = input->sums[2 * part] + input->sums[2 * part + 1];
+    } else if (format_of(type).values == GROUP) {
+        NO_UNROLL for (int64_t group = 0; group < count / GROUP; group++) {
+            input->scales[group] = round_to_bytes(x + GROUP * group, GROUP, input->bytes + GROUP * group);
+            input->unbias[group] = -bias_of(type) * sum_of(input->bytes + GROUP * group, GROUP);
+        }
+    } else {
+        for (int64_t i = 0; i < count; i++) ((float *)input)[i] = x[i];
+    }
+}
+
+/* The scratch begins with this. Rows are sorted by their expert, and a *run* is those of one expert. */
+typedef struct {
+    int32_t run_count, unused[15];
+    struct { int32_t expert, begin, end, unused; } runs[MOST_EXPERTS];
+    int32_t rows[]; /* the unsorted number of each */
+} Routing;
+
+/* Then come the inputs, and then one of these for each thread. */
+typedef struct { Span span; floats results[BATCH]; } Workspace;
+
+INLINE int64_t inputs_at(int64_t rows) { return (int64_t)sizeof(Routing) + 4 * round_up(rows, 16); }
+
+EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t threads) {
+    return inputs_at(rows) + (round_up(width, SPAN) / SPAN * rows + ROWS) * input_size(type) + threads * (int64_t)sizeof(Workspace);
+}
+
+KERNEL(quantize) {
+    const Tensor *node = call->node, *weights = node->src[0];
+    Routing *routing = call->scratch;
+    int type = weights->type;
+    int64_t rows = rows_of(node), width = weights->ne[0];
+
+    /* A counting sort, which every thread does for itself. */
+    uint16_t next[MOST_EXPERTS];
+    NO_UNROLL for (int expert = 0; expert < weights->ne[2]; expert++) next[expert] = 0;
+    NO_UNROLL for (int64_t row = 0; row < rows; row++) next[larger(0, expert_of(node, row))]++;
+    NO_UNROLL for (int expert = 0, begin = 0, runs = 0; expert < weights->ne[2]; expert++) {
+        int end = begin + next[expert];
+        if (end > begin && thread == 0) {
+            routing->runs[runs].expert = expert;
+            routing->runs[runs].begin = begin;
+            routing->runs[runs].end = end;
+            routing->run_count = ++runs;
+        }
+        next[expert] = (uint16_t)begin;
+        begin = end;
+    }
+
+    NO_UNROLL for (int64_t row = 0; row < rows; row++) {
+        int64_t place = next[larger(0, expert_of(node, row))]++;
+        if (place * threads / rows != thread) continue;
+        routing->rows[place] = (int32_t)row;
+        const float *x = input_of(node, row);
+        char *to = (char *)routing + inputs_at(rows) + place * input_size(type);
+        NO_UNROLL for (int64_t at = 0; at < width; at += SPAN, to += rows * input_size(type))
+            quantize_span(type, x + at, smaller(SPAN, width - at), (Input *)to);
+    }
+}
+
+/* ---- A span times `n` rows. Each adds its products to `out`. ---- */
+
+/* Add the products of one group to `sums`. Its halves have the `scales`. A partial sum takes so many `dots`. */
+INLINE void add_group(const Span *span, int64_t group, const ints scales[2], const Input *x, int n, int dots, ints *sums) {
+    ints parts[ROWS];
+    UNROLL for (int k = 0; k < 8; k++)
+        UNROLL for (int r = 0; r < n; r++) {
+            parts[r] = dot(k % dots ? parts[r] : (ints){0}, span->weights[8 * group + k], x[r].bytes + GROUP * group, k, dots);
+            if ((k + 1) % dots == 0) sums[r] = add_part(sums[r], parts[r], scales[k / 4]);
+        }
+}
+
+INLINE void add_block_of_256(int type, const Span *span, const Input *x, int n, int dots, floats *out) {
+    ints sums[ROWS], offsets[ROWS];
+    UNROLL for (int r = 0; r < n; r++) sums[r] = offsets[r] = (ints){0};
+    NO_UNROLL for (int64_t group = 0; group < SPAN / GROUP; group++) {
+        int64_t first = group * parts_in(type) / 8;
+        ints halves[2] = {span->part_scales[first], span->part_scales[first + (dots < 8 && type == Q6_K)]};
+        add_group(span, group, halves, x, n, dots, sums);
+    }
+    NO_UNROLL for (int64_t pair = 0; pair < parts_in(type) / 2; pair++)
+        UNROLL for (int r = 0; r < n; r++) offsets[r] = add_pairs(offsets[r], span->pairs[pair], x[r].sums + 2 * pair);
+    if (has_minimums(type))
+        UNROLL for (int r = 0; r < n; r++) {
+            floats scaled = fused_lanes(to_floats(sums[r]), span->scales[0] * x[r].scales[0], out[r]);
+            out[r] = fused_lanes(to_floats(offsets[r]), span->minimum_scale * x[r].scales[0], scaled);
+        }
+    else
+        UNROLL for (int r = 0; r < n; r++)
+            out[r] = fused_lanes(to_floats(sums[r] - offsets[r] * bias_of(type)), span->scales[0] * x[r].scales[0], out[r]);
+}
+
+INLINE void add_blocks_of_32(const Span *span, int64_t groups, const Input *x, int n, int dots, floats *out) {
+    floats totals[ROWS];
+    UNROLL for (int r = 0; r < n; r++) totals[r] = out[r];
+    NO_UNROLL for (int64_t group = 0; group < groups; group++) {
+        ints sums[ROWS], one = as_scale((ints){0} + 1), ones[2] = {one, one};
+        UNROLL for (int r = 0; r < n; r++) sums[r] = (ints){0} + x[r].unbias[group];
+        add_group(span, group, ones, x, n, dots, sums);
+        UNROLL for (int r = 0; r < n; r++) totals[r] = fused_lanes(to_floats(sums[r]), span->scales[group] * x[r].scales[group], totals[r]);
+    }
+    UNROLL for (int r = 0; r < n; r++) out[r] = totals[r];
+}
+
+/* Weights that are floats need no unpacking. */
+INLINE void add_floats(int type, const uint8_t *weights, int64_t count, const float *x, int n, floats *out) {
+    NO_UNROLL for (int64_t at = 0; at < count; at += GROUP) {
+        floats sums[ROWS];
+        UNROLL for (int r = 0; r < n; r++) sums[r] = (floats){0};
+        NO_UNROLL for (int64_t i = at; i < smaller(at + GROUP, count); i++, weights += format_of(type).size * LANES) {
+            prefetch(weights, 1);
+            floats column = type == F32 ? LOAD(floats, weights) : type == F16 ? from_halves(weights) : (floats)(from_shorts(weights) << 16);
+            UNROLL for (int r = 0; r < n; r++) sums[r] = fused_lanes(column, splat(x[r * SPAN + i]), sums[r]);
+        }
+        UNROLL for (int r = 0; r < n; r++) out[r] += sums[r];
+    }
+}
+
+/* Runs `statement` for `n` rows from row `r` on, until all `rows` are done. Each value of `n` gets its own code. The last rows may
+ * be one too many: that one reads what follows in the scratch, and its result is not used. */
+#define IN_REGISTERS(rows, statement) \
+    NO_UNROLL for (int64_t r = 0; r < (rows);) { \
+        if (ROWS > 4 && (rows) - r >= 7) { enum { n = ROWS }; statement; r += n; } \
+        else if ((rows) - r >= 3) { enum { n = 4 }; statement; r += n; } \
+        else { enum { n = 1 }; statement; r += n; } \
+    }
+
+static void multiply_span(int type, const uint8_t *weights, int64_t count, const Input *x, int64_t rows, Workspace *space) {
+    Span *span = &space->span;
+    floats *out = space->results;
+    int64_t groups = count / GROUP;
+    WITH_TYPE(type, unpack_span, weights, groups, span)
+    int dots = (int)smaller(dots_in_a_part(bits_in(type)), 64 / parts_in(type));
+#define OF_256(DOTS) if (dots == (DOTS)) { IN_REGISTERS(rows, add_block_of_256(type, span, x + r, n, DOTS, out + r)) return; }
+#define OF_32(DOTS) if (dots == (DOTS)) { IN_REGISTERS(rows, add_blocks_of_32(span, groups, x + r, n, DOTS, out + r)) return; }
+    if (format_of(type).values == SPAN) {
+        OF_256(8) OF_256(4) OF_256(dots_in_a_part(6)) OF_256(dots_in_a_part(8))
+    } else if (format_of(type).values == GROUP) {
+        OF_32(8) OF_32(dots_in_a_part(5)) OF_32(dots_in_a_part(8))
+    } else {
+        IN_REGISTERS(rows, add_floats(type, weights, count, (const float *)x + r * SPAN, n, out + r))
+    }
+#undef OF_256
+#undef OF_32
+}
+
+/* ---- Whole products ---- */
+
+/* The outputs of one tile, from `output` on, for `count` sorted rows from `place` on. */
+static void multiply_tile(const Call *call, const uint8_t *tile, int64_t output, int64_t place, int64_t count, Workspace *space) {
+    const Tensor *node = call->node, *weights = node->src[0];
+    const Routing *routing = call->scratch;
+    int type = weights->type;
+    int64_t width = weights->ne[0], height = weights->ne[1], rows = rows_of(node), span_size = bytes_in(type, SPAN) * LANES;
+    const char *x = (const char *)routing + inputs_at(rows) + place * input_size(type);
+
+    NO_UNROLL for (int64_t r = 0; r < round_up(count, ROWS); r++) space->results[r] = (floats){0};
+    NO_UNROLL for (int64_t at = 0; at < width; at += SPAN, tile += span_size, x += rows * input_size(type))
+        multiply_span(type, tile, smaller(SPAN, width - at), (const Input *)x, count, space);
+    NO_UNROLL for (int64_t r = 0; r < count; r++) {
+        int64_t row = routing->rows[place + r];
+        float *to = (float *)node->data + row * height + output;
+        if (node->src[2] && expert_of(node, row) < 0) space->results[r] = splat(NAN);
+        if (output + LANES <= height) STORE(to, space->results[r]);
+        else NO_UNROLL for (int64_t lane = 0; lane < height - output; lane++) to[lane] = space->results[r][lane];
+    }
+}
+
+KERNEL(multiply) {
+    if (thread >= call->most_threads) return;
+    const Tensor *weights = call->node->src[0];
+    const Routing *routing = call->scratch;
+    int64_t height = weights->ne[1], row_size = bytes_in(weights->type, weights->ne[0]);
+    Workspace *space = (Workspace *)((char *)call->scratch + product_scratch(weights->type, weights->ne[0], rows_of(call->node), thread));
+
+    /* A task is some outputs of one run. Threads should have many each, so that none waits long at the end. */
+    int64_t outputs = round_up(larger(1, smaller(TASK_BYTES / row_size, height * routing->run_count / (16 * threads))), LANES);
+    int64_t tasks_in_a_run = round_up(height, outputs) / outputs;
+
+    for (int64_t task; (task = take(call, routing->run_count * tasks_in_a_run, threads)) >= 0;) {
+        int64_t run = task / tasks_in_a_run, first = task % tasks_in_a_run * outputs, end = routing->runs[run].end;
+        const uint8_t *matrix = (const uint8_t *)call->operand + routing->runs[run].expert * round_up(height, PACKED_ROWS) * row_size;
+        for (int64_t place = routing->runs[run].begin; place < end; place += BATCH)
+            for (int64_t output = first; output < smaller(first + outputs, height); output += LANES)
+                multiply_tile(call, matrix + output * row_size, output, place, smaller(BATCH, end - place), space);
+    }
+}
