@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 LANES := $(patsubst tests/lanes/test_%.py,test-%,$(wildcard tests/lanes/test_*.py))
 
-.PHONY: help demo model test test-slow test-all test-system $(LANES) lint lint-platforms docs bench soak clean
+.PHONY: help demo kernels model test test-slow test-all test-system $(LANES) lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -30,10 +30,13 @@ help: ## what can be made
 .venv/gguf: .venv/ready deploy/llama.cmake .ci/gguf
 	@.ci/gguf
 
-demo: .venv/ready ## four daemons on loopback answer a question while one is killed
+demo: kernels ## four daemons on loopback answer a question while one is killed
 	@$(BIN)/meshd demo
 
-model: .venv/ready .venv/gguf
+kernels: .venv/ready ## compile the kernels again after a change of their C source
+	@$(BIN)/python -m meshd.inference.llama_engine.kernels.build
+
+model: .venv/ready .venv/gguf kernels
 	@$(BIN)/meshd pull smollm2-135m@bf16
 
 test: model ## the quick tests, or all that TESTS names
@@ -83,5 +86,5 @@ soak: model ## the long tests (SOAK_MINUTES)
 	SOAK_MINUTES=$(SOAK_MINUTES) $(BIN)/python -m pytest -q -m soak $(TESTS)
 
 clean: ## forget .venv, caches and results (models stay in the store)
-	rm -rf .venv build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/results/*.jsonl
+	rm -rf .venv meshd/inference/llama_engine/kernels/built build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/results/*.jsonl
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

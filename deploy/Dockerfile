@@ -7,7 +7,7 @@ RUN case "$EXTRAS" in *gguf*) apt-get update && apt-get install -y --no-install-
 WORKDIR /source
 RUN python -m venv /opt/meshd
 ENV PATH=/opt/meshd/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
-COPY pyproject.toml README.md LICENSE constraints.txt ./
+COPY pyproject.toml setup.py README.md LICENSE constraints.txt ./
 COPY meshd meshd
 # The extra index has torch without CUDA; its versions sort before PyPI's of the same number.
 RUN CMAKE_ARGS="-C /source/meshd/install/llama.cmake" \

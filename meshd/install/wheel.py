@@ -29,7 +29,25 @@ _PACKAGE: Final = Path(__file__).resolve().parent.parent
 _INFO: Final = f"meshd-{__version__}.dist-info"
 _TAGS: Final = "Wheel-Version: 1.0\nGenerator: meshd\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 # Nodes serve the wheel without a key, so a log or a backup that lies in a checkout must stay out of it.
-_SUFFIXES: Final = frozenset({".py", ".typed", ".c", ".cmake", ".txt", ".html", ".css", ".js", ".svg", ".sh", ".toml"})
+_SUFFIXES: Final = frozenset(
+    {
+        ".py",
+        ".typed",
+        ".c",
+        ".h",
+        ".cmake",
+        ".txt",
+        ".html",
+        ".css",
+        ".js",
+        ".svg",
+        ".sh",
+        ".toml",
+        ".so",
+        ".dll",
+        ".dylib",
+    }
+)
 
 
 def own_wheel() -> bytes:

@@ -214,7 +214,14 @@ def test_what_a_login_shell_prints_is_no_answer() -> None:
 def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """setuptools puts into a wheel whatever `build` holds, and fails where a build was killed."""
     source, place = tmp_path / "source", tmp_path / "place"
-    for name in ("pyproject.toml", "README.md", "LICENSE", "meshd/__init__.py", "build/lib/meshd/removed.py"):
+    for name in (
+        "pyproject.toml",
+        "setup.py",
+        "README.md",
+        "LICENSE",
+        "meshd/__init__.py",
+        "build/lib/meshd/removed.py",
+    ):
         (source / name).parent.mkdir(parents=True, exist_ok=True)
         (source / name).write_text("")
     place.mkdir()
@@ -227,7 +234,7 @@ def test_a_wheel_holds_nothing_that_an_earlier_build_left(tmp_path: Path, monkey
 
     monkeypatch.setattr("meshd.fleet.device.pip.call", pip)
     assert build(source, place) == place / "meshd-1-py3-none-any.whl"
-    assert sorted(seen) == ["LICENSE", "README.md", "meshd/__init__.py", "pyproject.toml"]
+    assert sorted(seen) == ["LICENSE", "README.md", "meshd/__init__.py", "pyproject.toml", "setup.py"]
     assert [path.name for path in place.iterdir()] == ["meshd-1-py3-none-any.whl"]
 
 

@@ -124,7 +124,7 @@ def wheels(source: Path, place: Path) -> Path:
 def newer(source: Path, place: Path, version: str) -> Path:
     """The same checkout with another version."""
     place.mkdir()
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(source / name, place / name)
     shutil.copytree(source / "meshd", place / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
     init = place / "meshd/__init__.py"
