@@ -207,6 +207,12 @@ class Config:
     fast: bool = _option(
         parsers.boolean, False, "", "the quickest arithmetic instead; last bits may depend on the batch"
     )
+    kernels: str = _option(
+        parsers.choice("auto", "library"),
+        "auto",
+        "auto|library",
+        "for GGUF models on a processor: meshd's own kernels where it has them, or only llama.cpp's",
+    )
     context: int | None = _option(
         parsers.integer(16), None, "N", "longest prompt + answer in tokens (default: the model's)"
     )

@@ -270,7 +270,8 @@ def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
 
 
 def _engine_json(info: EngineInfo) -> dict[str, Any]:
-    return {"version": info.version, "build": info.build, "threads": info.threads}
+    kernels = {"kernels": info.kernels} if info.kernels else {}
+    return {"version": info.version, "build": info.build, "threads": info.threads, **kernels}
 
 
 def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:

@@ -207,6 +207,7 @@ class DraftService:
                 dtype=spec.dtype,
                 threads=self._config.threads or 0,
                 deterministic=False,
+                kernels=self._config.kernels,
                 kv_bytes=size.kv_bytes,
                 gpu=gpu,
                 background=True,

@@ -218,6 +218,7 @@ class StageLoader:
                 dtype=served.spec.dtype,  # fixed by the digest; overrides the node's and the model's config
                 threads=self._config.threads or 0,
                 deterministic=self._config.deterministic,
+                kernels=self._config.kernels,
                 memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
                 kv_bytes=self._kv_bytes(),
                 max_batch=self._config.batch,

@@ -336,6 +336,7 @@ class EngineInfo:
     pools: bool = False  # it holds an embedder, and implements `pooling.Pooling`
     version: str = ""  # of the library that computes
     build: str = ""  # what that library uses of this device
+    kernels: str = ""  # see `worker.messages.Loaded`
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
 

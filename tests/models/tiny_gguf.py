@@ -312,3 +312,23 @@ def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = Fa
     lib.llama_free(context)
     lib.llama_model_free(model)
     return np.concatenate(found)
+
+
+def served_logits(path: Path, ids: list[int], *, prompt: int) -> Any:
+    """As `whole_logits`, but by one undisturbed stage with the kernels that a node takes by default."""
+    import tempfile
+    from contextlib import closing
+
+    from meshd.inference.llama_engine.kernels.choice import choose_kernels
+    from meshd.inference.llama_engine.stage import LlamaStage
+    from meshd.inference.worker.stage import Item
+    from meshd.models.manifest import read_manifest
+
+    with tempfile.TemporaryDirectory() as scratch:
+        folder = stored(path, Path(scratch, "m"))
+        layers = read_manifest(folder).spec.whole
+        kernels = choose_kernels(folder, "auto", gpu="").kernels
+        with closing(LlamaStage(folder, layers, threads=1, kv_bytes=256 << 20, kernels=kernels)) as stage:
+            stage.measure()
+            item = Item(stage.state(layers), 0, len(ids), len(ids), prompt, np.array(ids))
+            return stage.step(layers, [item], logits=True)[0]

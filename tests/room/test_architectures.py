@@ -27,7 +27,7 @@ from tests.inference.forked_worker import ForkedChild
 from tests.inference.llama.exactness import assert_exact
 from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.library_ggufs import library_ggufs
-from tests.models.tiny_gguf import tiny_gguf, whole_logits
+from tests.models.tiny_gguf import served_logits, tiny_gguf
 from tests.rooms import PATIENCE_S, meshd, streamed
 
 pytestmark = pytest.mark.gguf
@@ -61,7 +61,7 @@ def survives_a_kill(source, state):
             seen = streamed(client, prompt=None, **how, strike=lambda _names: room.kill("n2"), after=2)
             chat = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 4}
             assert client.post("/v1/chat/completions", chat)["choices"]
-    logits = whole_logits(source, IDS + seen.tokens[:-1], prompt=len(IDS))
+    logits = served_logits(source, IDS + seen.tokens[:-1], prompt=len(IDS))
     assert seen.tokens == logits[len(IDS) - 1 :].argmax(-1).tolist()
     assert [(lost["to"], lost["exact"]) for lost in seen.final["recoveries"]] == [("n3", True)]
 
@@ -137,4 +137,4 @@ def test_an_architecture_is_proven_and_gives_the_librarys_tokens_through_a_kill(
 
     tokens = trio.run(main)
     assert len(tokens) == 24
-    assert tokens == whole_logits(source, IDS + tokens[:-1], prompt=len(IDS))[len(IDS) - 1 :].argmax(-1).tolist()
+    assert tokens == served_logits(source, IDS + tokens[:-1], prompt=len(IDS))[len(IDS) - 1 :].argmax(-1).tolist()

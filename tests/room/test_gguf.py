@@ -23,7 +23,7 @@ from tests.inference.tokenizers_on_disk import CHATML
 from tests.models.hub_server import Hub
 from tests.models.test_hub_gguf import met
 from tests.models.tiny_gguf import TOKENS as VOCABULARY
-from tests.models.tiny_gguf import tiny_gguf, whole_logits
+from tests.models.tiny_gguf import served_logits, tiny_gguf
 from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole, without
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
@@ -52,10 +52,10 @@ def room(source: Path) -> Iterator[LocalRoom]:
 
 
 def undisturbed(source: Path, ids: list[int], count: int) -> list[int]:
-    """What llama.cpp itself answers, with the whole file and alone."""
+    """What one stage answers, with the whole model and alone."""
     found: list[int] = []
     for _ in range(count):
-        found.append(int(whole_logits(source, ids + found, prompt=len(ids))[-1].argmax()))
+        found.append(int(served_logits(source, ids + found, prompt=len(ids))[-1].argmax()))
     return found
 
 
@@ -89,7 +89,7 @@ def test_a_stage_dies_and_not_one_token_changes(room: LocalRoom, source: Path) -
             strike=lambda _names: room.kill("n2"),
             after=10,
         )
-    logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
+    logits = served_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
     assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
     assert len(seen.tokens) == 400
     (lost,) = seen.final["recoveries"]
@@ -211,7 +211,7 @@ def test_each_architecture_survives_a_kill(tmp_path, architecture):
             assert client.get("/mesh/model")["boundaries"] == list(range(0, 9, stride))
             how = {"prompt": None, "tokens": ids, "max_tokens": 400, "route": ["n1", "n2"]}
             seen = streamed(client, **how, strike=lambda _names: room.kill("n2"), after=2)
-    logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
+    logits = served_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
     assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
     assert [(lost["to"], lost["exact"]) for lost in seen.final["recoveries"]] == [("n3", True)]
 

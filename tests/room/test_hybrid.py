@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.cli.local_room import LocalRoom
-from tests.models.tiny_gguf import tiny_gguf, whole_logits
+from tests.models.tiny_gguf import served_logits, tiny_gguf
 from tests.room.test_gguf import pulled
 from tests.rooms import PATIENCE_S, serving, streamed, until
 
@@ -34,7 +34,7 @@ def test_neither_a_second_turn_nor_a_kill_computes_the_history_again(tmp_path):
             client.post("/chain", {"tokens": ids[:590], "max_tokens": 4, "route": ["n3"]})
             how = {"prompt": None, "tokens": ids, "max_tokens": 1400, "route": ["n3"]}
             seen = streamed(client, **how, strike=kill_once_copied, hops=(0,), after=20)
-    logits = whole_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
+    logits = served_logits(source, ids + seen.tokens[:-1], prompt=len(ids))
     assert seen.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
     assert seen.final["usage"]["prompt_tokens_details"]["cached_tokens"] == 576
     assert seen.final["recoveries"]
@@ -59,7 +59,7 @@ def test_a_resume_and_a_drain_take_the_recurrent_state_along(tmp_path):
             resumed = streamed(client, **how, strike=lambda _names: room.kill("entry"))
         with room.client("n1") as client:
             drained = streamed(client, **how, strike=drain)
-    logits = whole_logits(source, ids + resumed.tokens[:-1], prompt=len(ids))
+    logits = served_logits(source, ids + resumed.tokens[:-1], prompt=len(ids))
     assert resumed.tokens == drained.tokens == logits[len(ids) - 1 :].argmax(-1).tolist()
     assert resumed.final["usage"]["prompt_tokens_details"]["cached_tokens"] == len(ids)
     assert [lost["replayed_tokens"] < len(ids) for lost in drained.final["recoveries"]] == [True]

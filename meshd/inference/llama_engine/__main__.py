@@ -34,10 +34,12 @@ def load(
 
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
+    from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
     from meshd.inference.llama_engine.weights import loading_warnings  # noqa: PLC0415  # the same
 
+    choice = choose_kernels(Path(config.folder), config.kernels, config.gpu)
     stage = LlamaStage(
         Path(config.folder),
         config.layers,
@@ -47,9 +49,11 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         gpu=config.gpu,
         exact=config.deterministic,
         draft_head=bool(config.draft_head_leaves),
+        kernels=choice.kernels,
         progress=lambda part: progress(0.9 * part),
     )
     warnings = [*stage.measure(PassedChecks(Path(config.folder).parent), config.digest), *loading_warnings()]
+    warnings += choice.warnings(stage.inexact)
     architecture = read_facts(Path(config.folder)).values["general.architecture"]
     if architecture in INEXACT:
         warnings.append(f"the last bits of {architecture} depend on the other sessions: a recovery may change tokens")
@@ -68,6 +72,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         warnings=tuple(warnings),
         version=VERSION,
         build=stage.build,
+        kernels=choice.name,
     )
 
 

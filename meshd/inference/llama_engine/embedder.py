@@ -10,9 +10,7 @@ Single-threaded. Errors: ModelRefused, BadTensor, ContextLengthExceeded, EngineF
 from __future__ import annotations
 
 import ctypes
-import hashlib
 import math
-import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -24,9 +22,10 @@ import numpy as np
 
 from meshd import device
 from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
+from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.library import VERSION, Model, dequantize, describe
+from meshd.inference.llama_engine.library import VERSION, Model, dequantize, used_features
 from meshd.inference.llama_engine.relative_bias import RelativeBias
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.weights import loading_warnings
@@ -114,7 +113,7 @@ class LlamaEmbedder:
         layer_ms = (time.perf_counter() - began) * 1e3 / stored.num_layers / tokens
         return messages.Loaded(
             dtype=stored.dtype,
-            arith=hashlib.sha256(f"{describe()} {gpu_model} pooled".encode()).hexdigest()[:12],
+            arith=arithmetic.library_name(gpu_model, "pooled"),
             deterministic=not gpu_model,
             hidden_size=stored.hidden_size,
             vocab_size=stored.vocab_size,
@@ -123,7 +122,8 @@ class LlamaEmbedder:
             private_bytes=0,
             warnings=tuple(loading_warnings()),
             version=VERSION,
-            build=gpu_model or " ".join(re.findall(r"(\w+) = 1", describe())),
+            build=gpu_model or " ".join(used_features()),
+            kernels=messages.LIBRARY_KERNELS,
             pools=True,
         )
 

@@ -27,7 +27,7 @@ VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # they comp
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(ctypes.c_bool, _ADDRESS)
-_OPERATORS: Final = 96  # the library has at least so many
+_OPERATORS: Final = 101  # in the pinned release
 
 
 class GgmlTensor(ctypes.Structure):
@@ -159,7 +159,11 @@ class CpuBackend:
             self._set_abort(self._handle, None, None)
 
     def compute(self, graph: Graph) -> None:
-        if status := self._compute(self._handle, graph.handle):
+        self.compute_handle(graph.handle)
+
+    def compute_handle(self, graph: int) -> None:
+        """Compute a graph that the library has built."""
+        if status := self._compute(self._handle, graph):
             raise EngineFailed(f"llama.cpp did not compute a graph ({status})")
 
     def close(self) -> None:

@@ -2,9 +2,10 @@
 
 Both ways of doing so use the library's public evaluation callback, and neither needs a compiler.
 
-`GraphRunner` is for the processor. The library builds the graph and fills its inputs, but computes nothing. The runner records
-the nodes once for each shape of a pass, rewrites some (`kv_layout.py`, `window_cache.py`, `matmul.py`), and computes those
-that are needed in one call. So Python does nothing for each node of a pass, and layers before the entry cost nothing.
+`GraphRunner` is for the processor. The library builds the graph and fills its inputs, but computes nothing. The runner takes
+the nodes once for each shape of a pass (`recorder.py`), rewrites some (`kv_layout.py`, `window_cache.py`), gives most to meshd's
+own kernels (`kernels/`) or else reshapes them for the library's (`matmul.py`), and computes those that are needed in one call.
+So Python does nothing for each node of a pass, and layers before the entry cost nothing.
 
 `GraphTap` is for GPUs, where the library must move tensors between devices. The library computes, and asks before every node.
 """
@@ -33,16 +34,18 @@ from meshd.inference.llama_engine.ggml import (
     operator,
     tensors_are_known,
 )
+from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.inference.llama_engine.kv_layout import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.matmul import MatmulPlan, in_groups
-from meshd.inference.llama_engine.window_cache import WindowCache
+from meshd.inference.llama_engine.recorder import GraphRecorder, RecordedGraph
+from meshd.inference.llama_engine.window_cache import Masks, WindowCache
 
 LOGITS: Final = "result_output"
 """The library's name for the last node."""
 _HIDDEN: Final = b"result_norm"  # and for the rows of which it is made
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
-_RECORDED: Final = 1 << 30  # a flag of ours, on the nodes of a graph that is known
+_PROGRAMS: Final = 2  # that are kept of one graph, for different parts of its layers
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,66 +86,67 @@ class GraphRunner:
     """`Evaluator` on the processor. Call `prepare` before the context holds anything."""
 
     def __init__(self, backend: CpuBackend, windows: WindowCache | None = None) -> None:
-        self._backend, self._windows = backend, windows
-        self._generation = 0  # of the window cache, when the program was made
-        self._nodes: dict[int, GgmlTensor] = {}  # copies, by the address of the library's node
-        self._fresh: dict[int, GgmlTensor] = {}
+        self._own: SliceKernels | None = None
+        self._backend = backend
+        self._windows = windows
         self._cache: HeadMajorCache | None = None
-        self._program: _Program | None = None
+        self._recorder = GraphRecorder[_Program]()
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
-        if not ask:
-            return False  # skips the rest of a known graph
-        tensor = GgmlTensor.from_address(node)
-        if tensor.flags & _RECORDED:
-            return True
-        self._fresh[node] = GgmlTensor.from_buffer_copy(tensor)
-        tensor.flags = _RECORDED
-        return False
+        return self._recorder.see(node, ask)
 
     def prepare(self, process: Callable[[], bool]) -> dict[int, GgmlTensor]:
         """Record a graph without computing it, and lay the caches out. Returns its nodes, by their addresses in the library."""
-        self._record(process)
+        self._recorder.record(process)
+        nodes = self._recorder.present.nodes
         if self._cache is None and buffers_are_known():
-            self._cache = HeadMajorCache(list(self._nodes.values()))
-        return self._nodes
+            self._cache = HeadMajorCache(list(nodes.values()))
+        return nodes
 
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
-        if not self._record(process):
+        if not self._recorder.record(process):
             return None
-        windows = self._windows
-        generation = windows.generation if windows else 0
-        if self._program is None or (self._program.what, self._generation) != (what, generation):
-            if windows:
-                windows.watch(self._nodes.values())
-            self._program, self._generation = _Program(what, self._needed(what), self._backend), generation
-        if windows:
-            windows.gather(joined=what.joined)
+        recording = self._recorder.present
+        program = self._program(what, recording)
+        if self._windows:
+            self._windows.gather(program.masks, joined=what.joined)
         if what.rotary:
-            _rotate(next((node for node in self._nodes.values() if node.op == operator("ROPE")), None), what.rotary)
-        return self._program.run(rows)
+            _rotate(next((node for node in recording.nodes.values() if node.op == operator("ROPE")), None), what.rotary)
+        return program.run(rows)
 
-    def _record(self, process: Callable[[], bool]) -> bool:
-        done = process()
-        if self._fresh:
-            self._nodes, self._fresh, self._program = self._fresh, {}, None
-        return done
+    def use_kernels(self, own: SliceKernels | None) -> None:
+        """From now on, meshd's kernels compute all that they can. With None the library's do."""
+        self._own = own
+        for recording in self._recorder.recordings:
+            recording.derived.clear()
 
-    def _needed(self, what: Pass) -> list[GgmlTensor]:
-        """The nodes of a pass, in order."""
-        nodes = list(self._nodes.items())
-        names = [node.name.decode() for _, node in nodes]
-        if what.entry not in names or what.leave not in names:
-            raise EngineFailed(f"llama.cpp's graph does not lead from {what.entry} to {what.leave}")
-        first, last = names.index(what.entry), len(names) if what.later else names.index(what.leave) + 1
-        needed = [node for _, node in nodes[first:last]]
-        earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
-        return [self._rewritten(node) for node in (*earlier, *needed)]
+    def _program(self, what: Pass, recording: RecordedGraph[_Program]) -> _Program:
+        generation = self._windows.generation if self._windows else 0
+        for program in recording.derived:
+            if (program.what, program.generation) == (what, generation):
+                return program
+        masks = self._windows.masks_for(recording.nodes.values()) if self._windows else {}
+        nodes = [self._rewritten(node, masks) for node in _needed(what, recording.nodes)]
+        program = _Program(what, nodes, self._backend, self._own, masks=masks, generation=generation)
+        recording.derived[:] = [program, *recording.derived][:_PROGRAMS]
+        return program
 
-    def _rewritten(self, node: GgmlTensor) -> GgmlTensor:
+    def _rewritten(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
         if self._windows and self._windows.uses(node):
-            return self._windows.rewrite(node)
+            return self._windows.rewrite(node, masks)
         return node if self._cache is None else self._cache.rewrite(node)
+
+
+def _needed(what: Pass, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+    """The nodes of a pass, in order."""
+    nodes = list(graph.items())
+    names = [node.name.decode() for _, node in nodes]
+    if what.entry not in names or what.leave not in names:
+        raise EngineFailed(f"llama.cpp's graph does not lead from {what.entry} to {what.leave}")
+    first, last = names.index(what.entry), len(names) if what.later else names.index(what.leave) + 1
+    needed = [node for _, node in nodes[first:last]]
+    earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
+    return [*earlier, *needed]
 
 
 def _rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
@@ -173,57 +177,92 @@ def _outside(what: Pass, node: GgmlTensor, backend: CpuBackend) -> Callable[[Ggm
 
 
 class _Program:
-    """The nodes of a pass as graphs, with the few steps that Python takes between them."""
+    """The nodes of a pass as graphs, with the few steps that Python takes between them. ``masks`` and ``generation`` are those of
+    the `WindowCache` that has rewritten the nodes."""
 
-    def __init__(self, what: Pass, nodes: Iterable[GgmlTensor], backend: CpuBackend) -> None:
+    def __init__(
+        self,
+        what: Pass,
+        nodes: Iterable[GgmlTensor],
+        backend: CpuBackend,
+        own: SliceKernels | None,
+        *,
+        masks: Masks,
+        generation: int,
+    ) -> None:
         self.what = what
-        self._steps: list[Callable[[], None]] = []
-        self._given = self._hidden = self._result = np.empty(0)
-        entry, leave, matmul = what.entry.encode(), what.leave.encode(), what.matmul
-        product, no_work = operator("MUL_MAT"), set(map(operator, ("NONE", *VIEW_OPERATORS)))
-        waiting: list[GgmlTensor] = []
-
-        def then(step: Callable[[], None]) -> None:
-            if waiting:
-                self._steps.append(partial(backend.compute, Graph(waiting.copy())))
-                waiting.clear()
-            self._steps.append(step)
-
+        self.masks = masks
+        self.generation = generation
+        self._backend = backend
+        self._calls = GraphCalls(own) if own else None
+        self._rows = _Rows()
+        self._steps: list[Callable[[], None]] = [self._calls.prepare] if self._calls else []
+        self._waiting: list[GgmlTensor] = []  # for the next graph
+        entry = what.entry.encode()
+        leaving = {what.leave.encode(), _HIDDEN} if what.hidden else {what.leave.encode()}
+        no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))
         for node in nodes:
             if node.name == entry:
-                then(partial(self._enter, node.rows()))
-            elif multiply := _outside(what, node, backend):
-                then(partial(multiply, node))
-            elif node.op == product and matmul and node.src[0] in matmul.groups:
-                waiting += in_groups(node, matmul.groups[node.src[0]])
-            elif lacks_cell_list(node):
-                if (listed := ListedAttention(node)).tiled:
-                    then(listed.gather)
-                waiting.append(listed.node)
-            elif node.flags & COMPUTE and node.op not in no_work:
-                waiting.append(node)
-            if what.hidden and node.name == _HIDDEN:
-                then(partial(self._keep_hidden, node.rows()))
-            if node.name == leave:
-                then(partial(self._leave, node.rows()))
-        then(lambda: None)
+                self._then(partial(self._rows.enter, node.rows()))
+            elif node.op not in no_work:
+                self._add(node)
+            if node.name in leaving:
+                self._then(partial(self._rows.leave, node.name, node.rows()))
+        self._then(lambda: None)
+
+    def _add(self, node: GgmlTensor) -> None:
+        matmul = self.what.matmul
+        if multiply := _outside(self.what, node, self._backend):
+            self._then(partial(multiply, node))
+        elif self._calls and (calls := self._calls.calls(node)):
+            self._waiting += calls
+        elif node.op == operator("MUL_MAT") and matmul and node.src[0] in matmul.groups:
+            self._waiting += in_groups(node, matmul.groups[node.src[0]])
+        elif lacks_cell_list(node):
+            listed = ListedAttention(node)
+            if listed.tiled:
+                self._then(listed.gather)
+            self._waiting.append(listed.node)
+        elif node.flags & COMPUTE:
+            self._waiting.append(node)
+
+    def _then(self, step: Callable[[], None]) -> None:
+        """Compute the nodes so far, and then take a step in Python."""
+        if self._waiting:
+            self._steps.append(partial(self._backend.compute, Graph(self._waiting)))
+            self._waiting = []
+        self._steps.append(step)
+        if self._calls:
+            self._calls.interrupt()
 
     def run(self, rows: Array) -> Array:
-        self._given = rows
+        self._rows.given = rows
         for step in self._steps:
             step()
-        return self._result
+        return self._rows.take()
 
-    def _enter(self, memory: Array) -> None:
-        if memory.shape != self._given.shape:
-            raise EngineFailed(f"llama.cpp split a pass of {len(self._given)} rows")
-        memory[:] = self._given
 
-    def _keep_hidden(self, memory: Array) -> None:
-        self._hidden = memory.copy()
+class _Rows:
+    """The rows that enter and leave a program in one pass. Many programs are kept and logits are large, so none stay here."""
 
-    def _leave(self, memory: Array) -> None:
-        self._result = np.hstack((memory, self._hidden)) if self.what.hidden else memory.copy()
+    def __init__(self) -> None:
+        self.given: Array = None
+        self._found: dict[bytes, Array] = {}  # by the name of their node, which several may have
+
+    def enter(self, memory: Array) -> None:
+        if memory.shape != self.given.shape:
+            raise EngineFailed(f"llama.cpp split a pass of {len(self.given)} rows")
+        memory[:] = self.given
+
+    def leave(self, name: bytes, memory: Array) -> None:
+        self._found[name] = memory.copy()
+
+    def take(self) -> Array:
+        """Logits come before the hidden state that they were made of."""
+        found = list(self._found.values())
+        self._found.clear()
+        self.given = None
+        return found[0] if len(found) == 1 else np.hstack(found[::-1])
 
 
 class GraphTap:

@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import functools
 import os
+import re
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
@@ -26,6 +27,7 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import gpu_named, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function, tensors_are_known
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
+from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.weights import ModelWeights, rescale_attention
 from meshd.inference.llama_engine.window_cache import WindowCache
@@ -83,9 +85,15 @@ def describe() -> str:
     return f"{VERSION} {lib.llama_print_system_info().decode()}"
 
 
+def used_features() -> list[str]:
+    """The processor's features that the library uses, such as ``AVX2``."""
+    return re.findall(r"(\w+) = 1", describe())
+
+
 class Model:
     """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``gpu``
-    names the GPU that gets all layers. ``threads`` read and repack. ``progress`` receives 0..1."""
+    names the GPU that gets all layers. ``threads`` read and repack. With ``packed_elsewhere``, weights that meshd's kernels can
+    take are not read. ``progress`` receives 0..1."""
 
     def __init__(
         self,
@@ -95,6 +103,7 @@ class Model:
         gpu: str = "",
         threads: int = 1,
         draft_head: bool = False,
+        packed_elsewhere: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
@@ -107,7 +116,8 @@ class Model:
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
         with contextlib.ExitStack() as held:
             if tensors_are_known():  # a GPU's backend takes tensors from one thread only
-                self.handle = _load_in_place(piece, options, held, 1 if gpu else threads, progress)
+                weights = held.enter_context(contextlib.closing(ModelWeights(piece, packed_elsewhere=packed_elsewhere)))
+                self.handle = _load_in_place(weights, options, held, 1 if gpu else threads, progress)
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)
             if piece.attention_widths is not None:
@@ -130,14 +140,13 @@ class Model:
 
 
 def _load_in_place(
-    piece: GgufSlice, options: Any, held: contextlib.ExitStack, threads: int, progress: Callable[[float], None]
+    weights: ModelWeights, options: Any, held: contextlib.ExitStack, threads: int, progress: Callable[[float], None]
 ) -> int:
     options.no_alloc, options.load_mode = True, _UNMAPPED
-    weights = held.enter_context(contextlib.closing(ModelWeights(piece)))
-    with piece.outline() as path:
+    with weights.slice.outline() as path:
         handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
-    with disk_errors(piece.folder):
+    with disk_errors(weights.slice.folder):
         weights.fill(handle, options, threads, progress)
     return handle
 
@@ -239,6 +248,11 @@ class Context:
         self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""  # of every saved state
         self.nodes = list(self.record([0]).values())
 
+    def use_kernels(self, own: SliceKernels | None) -> None:
+        """Let meshd's kernels compute, in a context with a ``backend``."""
+        if self._runner is not None:
+            self._runner.use_kernels(own)
+
     def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
         """The nodes of a first pass of ``tokens``, by address; none without a ``backend``. The context must be empty."""
         if self._runner is None:
@@ -317,6 +331,7 @@ class Context:
 
     def close(self) -> None:
         """Free the memory."""
+        self.use_kernels(None)
         lib.llama_batch_ext_free(self._batch)
         lib.llama_free(self._handle)
 

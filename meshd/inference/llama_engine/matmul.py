@@ -18,6 +18,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph
+from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 
 STRIPE: Final = 32  # weights are cut at multiples of this many rows: repacked types interleave up to as many
 MOST_ROWS: Final = 16  # of an answer's pass
@@ -57,7 +58,8 @@ def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Matrix:
-    """Weights of ``rows`` x ``width``, valid while their slice is loaded. ``node`` has the operator that uses them."""
+    """Weights of ``rows`` x ``width``, valid while their slice is loaded. ``node`` has the operator that uses them.
+    ``own`` has them packed, if meshd's kernels multiply them."""
 
     name: str  # the same on every device
     layer: int
@@ -68,9 +70,10 @@ class Matrix:
     address: int
     weights: GgmlTensor
     node: GgmlTensor
+    own: SliceKernels | None
 
 
-def matrix_of(node: GgmlTensor, name: str, layer: int) -> Matrix | None:
+def matrix_of(node: GgmlTensor, name: str, layer: int, own: SliceKernels | None = None) -> Matrix | None:
     """The weights of a product, unless it is no plain one of float32 rows."""
     weights, rows = node.source(0), node.source(1)
     if weights.op or weights.ne[2:] != [1, 1] or rows.type != F32:
@@ -80,9 +83,9 @@ def matrix_of(node: GgmlTensor, name: str, layer: int) -> Matrix | None:
         (weights.type, count, width, repacked),
         GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags),
     )
-    return Matrix(
-        name, layer, count, width, repacked, kind, node.src[0], GgmlTensor.from_buffer_copy(weights), operator
-    )
+    packer = own if own and own.weights.address_of(weights) is not None else None
+    copy = GgmlTensor.from_buffer_copy(weights)
+    return Matrix(name, layer, count, width, repacked, kind, node.src[0], copy, operator, packer)
 
 
 class Multiplier:
@@ -103,7 +106,7 @@ class Multiplier:
 
     def _invariant_rows(self, matrix: Matrix) -> int:
         """How many rows of these weights the library may compute at once. Tried once for each kind of matrix."""
-        if not self._exact:
+        if matrix.own or not self._exact:
             return MOST_ROWS
         if (kind := matrix.kind) not in self._batches:
             rows, end = _noise(matrix), min(matrix.rows, 2 * STRIPE)
@@ -136,7 +139,9 @@ class Multiplier:
         for tensor, values in ((given, rows), (node, out)):
             tensor.ne[:], tensor.nb[:] = (values.shape[1], n, 1, 1), (4, values[0].nbytes, values.nbytes, values.nbytes)
             tensor.data = values.ctypes.data
-        self._backend.compute(Graph(in_groups(node, most)))
+        translation = GraphCalls(matrix.own) if matrix.own else None
+        calls = translation.calls(node) if translation else None
+        self._backend.compute(Graph(calls or in_groups(node, most)))
         return out
 
 

@@ -19,6 +19,8 @@ import numpy as np
 from meshd.errors import Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
 from meshd.inference.llama_engine.graph import LOGITS, Pass
+from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
@@ -26,6 +28,7 @@ from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.inference.worker.copy_store import Bytes, StateRows
+from meshd.models.files import disk_errors
 from meshd.models.gguf.architectures import (
     WINDOW_KEY,
     Metadata,
@@ -51,7 +54,8 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 @dataclass(frozen=True, slots=True)
 class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, as a qspec needs it.
-    ``before_growth``: see `PoolShape`. ``window``: the span of a `WindowCache`, or 0 for none."""
+    ``before_growth``: see `PoolShape`. ``window``: the span of a `WindowCache`, or 0 for none. ``kernels``: meshd's own, if
+    they are used."""
 
     metadata: Metadata
     gpu: str
@@ -64,11 +68,12 @@ class SegmentSettings:
     precise: bool
     before_growth: Callable[[], None]
     window: int = 0
+    kernels: Kernels | None = None
 
 
 class Segment:
     """``layers`` of the model stored in ``folder``. It has no ``windows`` if the library's graph does not allow them.
-    Raises ModelRefused, StoreFull."""
+    With meshd's kernels, ``inexact`` names what the library still computes in its own way. Raises ModelRefused, StoreFull."""
 
     def __init__(
         self,
@@ -86,8 +91,21 @@ class Segment:
         self._most_rows = PASS_ROWS
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         self.windows: WindowCache | None = None
-        if not (settings.window and self._load_with_windows(piece, progress)):
-            self._load(piece, progress)
+        self._own: SliceKernels | None = None
+        self.inexact: set[str] = set()
+        loading = (lambda _part: None) if settings.kernels else progress  # packing then reads the weights
+        if not (settings.window and self._load_with_windows(piece, loading)):
+            self._load(piece, loading)
+        if settings.kernels:
+            self._use_kernels(settings.kernels, piece, progress)
+
+    def _use_kernels(self, kernels: Kernels, piece: GgufSlice, progress: Callable[[float], None]) -> None:
+        with disk_errors(piece.folder):
+            own = SliceKernels(kernels, piece.parts, self._context.nodes, self._settings.threads, progress)
+        for rows in (2, 1):  # some layers have another graph for a single row
+            self.inexact |= own.inexact(self._context.record([0] * rows).values())
+        self._context.use_kernels(own)
+        self._own = own
 
     def _load_with_windows(self, piece: GgufSlice, progress: Callable[[float], None]) -> bool:
         metadata, name = self._settings.metadata, self._settings.metadata["general.architecture"]
@@ -106,7 +124,12 @@ class Segment:
     def _load(self, piece: GgufSlice, progress: Callable[[float], None]) -> None:
         settings, metadata = self._settings, self._settings.metadata
         self._model = Model(
-            piece, repacked=settings.repacked, gpu=settings.gpu, threads=settings.threads, progress=progress
+            piece,
+            repacked=settings.repacked,
+            gpu=settings.gpu,
+            threads=settings.threads,
+            packed_elsewhere=settings.kernels is not None,
+            progress=progress,
         )
         apart = windowed_layers(metadata) if self.windows else []
         pooled = [layer for layer in layout_of(metadata, self.layers).blocks if layer not in apart]
@@ -131,6 +154,8 @@ class Segment:
         """Free the memory. The segment is unusable afterwards."""
         self._context.close()
         self._model.close()
+        self._own = None
+        vars(self).pop("matrices", None)
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
         """Begin a sequence with the first ``tokens`` of another."""
@@ -216,9 +241,13 @@ class Segment:
                 continue
             block = _BLOCK.fullmatch(name := node.source(0).name.decode())
             if block and int(block[1]) in layers:
-                matrix = matrix_of(node, f"blk.{layers[int(block[1])]}.{block[2]}", layers[int(block[1])])
+                matrix = matrix_of(node, f"blk.{layers[int(block[1])]}.{block[2]}", layers[int(block[1])], self._own)
             else:
-                matrix = matrix_of(node, "output.weight", self.layers.end - 1) if ends and name in _HEADS else None
+                matrix = (
+                    matrix_of(node, "output.weight", self.layers.end - 1, self._own)
+                    if ends and name in _HEADS
+                    else None
+                )
             if matrix is not None:
                 groups.setdefault(node.src[1], []).append(matrix)
         return list(groups.values())
@@ -292,7 +321,7 @@ class Segment:
             self.windows.write(sequence, rows.start, rows.n, planes)
 
     def _new_context(self, cells: int) -> Context:
-        return Context(
+        context = Context(
             self._model,
             cells=cells,
             sessions=self._settings.sequences,
@@ -302,6 +331,8 @@ class Segment:
             kv_type=self._settings.kv_type,
             windows=self.windows,
         )
+        context.use_kernels(self._own)
+        return context
 
 
 class Segments:

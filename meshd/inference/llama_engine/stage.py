@@ -3,7 +3,8 @@
 Batch invariance: the library selects kernels by batch size, and kernels round differently, so position alone must determine a
 row's kernel. Prefill runs one pass per block of `PASS_ROWS` positions, counted from the prompt's start and cut by answers.
 Decode rows are batched, but get the single-row kernels (`matmul.py`). If steps align with blocks, a row's result
-depends only on its session's tokens and schedule, not on batching or replay. See also `pool.py`.
+depends only on its session's tokens and schedule, not on batching or replay. See also `pool.py`. Where meshd's own kernels
+compute the whole graph (`kernels/`), none of that is needed: any rows may share a pass.
 
 Routes may need a part of the layers: a node with 0..30 may replace one with 15..30. On the processor the others are left out of
 the pass. A GPU and recurrent layers cannot do that, so there the layers are held as segments, cut at the boundaries of other
@@ -14,14 +15,13 @@ Single-threaded. Rows are float32.
 
 from __future__ import annotations
 
-import hashlib
 import platform
-import re
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,6 +29,7 @@ import numpy as np
 
 from meshd import device
 from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
+from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.checkpoints import (
     ANSWER_SPACING,
@@ -42,8 +43,9 @@ from meshd.inference.llama_engine.checkpoints import (
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
+from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
 from meshd.inference.llama_engine.kv_layout import buffers_are_known
-from meshd.inference.llama_engine.library import VERSION, describe, start
+from meshd.inference.llama_engine.library import VERSION, describe, start, used_features
 from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.pool import GONE, GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segment, Segments, SegmentSettings
@@ -90,7 +92,6 @@ _ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
 kernels, and in K- and I-quants they change theirs at 8 rows."""
 _REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
 """Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
-_RELEASED_REPACKED: Final = ("Q4_0", "IQ4_NL", "MXFP4")  # the models that released nodes repack on x86
 
 
 class LlamaState:
@@ -195,10 +196,10 @@ class LlamaState:
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
     ``precise`` computes in float32, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
-    With ``draft_head`` it is a `worker.stage.DraftingStage`. Raises ModelRefused, StoreFull."""
+    ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`.
+    Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
-    splits_blocks = False
 
     def __init__(
         self,
@@ -212,6 +213,7 @@ class LlamaStage:
         exact: bool = True,
         precise: bool = False,
         draft_head: bool = False,
+        kernels: Kernels | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored, facts = open_folder(folder), read_facts(folder)
@@ -237,9 +239,8 @@ class LlamaStage:
         self._front_parts, self._lent_cells = weakref.WeakSet[LlamaState](), 0
         self.before_growth: Callable[[], None] = lambda: None
         always = not exact or platform.machine().lower() in ("aarch64", "arm64")
-        repacked = not precise and (always or not _REPACKED.isdisjoint(facts.types.values()))
-        # An arithmetic that released nodes have too keeps its name.
-        self._kernels = ("repacked",) if repacked and not always and facts.dtype not in _RELEASED_REPACKED else ()
+        self.kernels = kernels
+        self._repacked = not (precise or kernels) and (always or not _REPACKED.isdisjoint(facts.types.values()))
         start()
         self._backend = CpuBackend(threads)
         self._own_graphs = not gpu and tensors_are_known()
@@ -254,10 +255,11 @@ class LlamaStage:
             self._backend if self._own_graphs else None,
             kv_type,
             self._most_cells,
-            repacked,
+            self._repacked,
             precise,
             lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
             self._window.span if self._window and self._own_graphs else 0,
+            kernels,
         )
         inner = set() if self._skips_layers else {cut for cut in cuts if layers.start < cut < layers.end}
         edges = [layers.start, *sorted(inner), layers.end]
@@ -270,27 +272,48 @@ class LlamaStage:
         self.entered = layers.start  # where a session last began within the layers
         self._sequences = Sequences(range(GONE + 1, settings.sequences - 1), self._segments.forget)
         self.layer_ms_1 = self.layer_ms_64 = 0.0
-        self.deterministic = exact and not gpu  # GPU kernels also depend on the pool size
+        self.deterministic = self.batch_invariant or (exact and not gpu)  # GPU kernels also depend on the pool size
         experts = (kind for name, kind in facts.types.items() if "_exps" in name)
         tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in experts)
         self._precise = precise
-        self._answer_rows = _ANSWER_ROWS[tiled] if self.deterministic and not precise else PASS_ROWS
+        self._answer_rows = _ANSWER_ROWS[tiled] if self._limits_batches else PASS_ROWS
         self.pairs = self._own_graphs and not precise
-        self._products = AnswerProducts(self._matrices, self._backend, exact=self.deterministic)
-        copied = bool(gpu or repacked)
+        self._products = AnswerProducts(self._matrices, self._backend, exact=self._limits_batches)
+        copied = bool(gpu or self._repacked or kernels)
         self.drafter = DraftHead(folder, layers, gpu=gpu, threads=threads, copied=copied) if draft_head else None
+
+    @cached_property
+    def inexact(self) -> list[str]:
+        """What the library computes in its own way, although meshd's kernels are used."""
+        return sorted({name for segment in self._segments for name in segment.inexact})
+
+    @property
+    def batch_invariant(self) -> bool:
+        """Whether a row's bits depend on its session's tokens alone, and so are the same on every device."""
+        return self.kernels is not None and not self.inexact
+
+    @property
+    def splits_blocks(self) -> bool:
+        return self.batch_invariant and self.packs
+
+    @property
+    def _limits_batches(self) -> bool:
+        """Whether the rows of answers must be kept from the library's kernels for many rows."""
+        return self.deterministic and not (self._precise or self.batch_invariant)
 
     @property
     def arith(self) -> str:
         """The arithmetic's name: the same on nodes whose rows are equal bit for bit."""
-        return hashlib.sha256(
-            repr((describe(), self._segments.first.gpu_model, PASS_ROWS, self.deterministic, *self._kernels)).encode()
-        ).hexdigest()[:12]
+        if self.batch_invariant:
+            return arithmetic.name_of(KNOWN_FINGERPRINTS)
+        own = KNOWN_FINGERPRINTS if self.kernels else None
+        gpu = self._segments.first.gpu_model
+        return arithmetic.library_name(gpu, PASS_ROWS, self.deterministic, self._repacked, own)
 
     @property
     def build(self) -> str:
         """The GPU, or the processor's features that the library uses."""
-        return self._segments.first.gpu_model or " ".join(re.findall(r"(\w+) = 1", describe()))
+        return self._segments.first.gpu_model or " ".join(used_features())
 
     def charge_for(self, tokens: int) -> int:
         """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
@@ -417,7 +440,8 @@ class LlamaStage:
         """Split items into passes: one per prompt block, and small equal batches of decode rows."""
         answers = []
         for item in items:
-            prompt, answer = (None, item) if self._precise else item.split()  # a recording repeats no row
+            like_answers = self._precise or (self.splits_blocks and not item.spans)  # a recording repeats no row
+            prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None:
                 block, prompt = prompt.cut(pass_end(item.spans, prompt.start, PASS_ROWS) - prompt.start)
                 if block is not None:
@@ -688,7 +712,7 @@ class LlamaStage:
         trial = "batch", digest, str(self.layers), self.arith, self.build
         if known := next((size for size in _ANSWER_ROWS if passed and passed.has(*trial, size)), None):
             self._answer_rows = known
-        elif self.deterministic:
+        elif self._limits_batches:
             self._limit_batch(rows, logits=False)
             # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
             if self.layers.end == self.num_layers and not self.pairs:

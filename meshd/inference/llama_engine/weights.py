@@ -27,6 +27,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.models.gguf.writer import Part
 from meshd.vocabulary import MB
@@ -50,9 +51,12 @@ def loading_warnings() -> list[str]:
 
 
 class ModelWeights:
-    """The memory behind a model's tensors. Close it after the model."""
+    """The memory behind a model's tensors. Close it after the model. Matrices that are ``packed_elsewhere`` are mapped, and
+    not read."""
 
-    def __init__(self, piece: GgufSlice) -> None:
+    def __init__(self, piece: GgufSlice, *, packed_elsewhere: bool = False) -> None:
+        self.slice = piece
+        self._unread_types = PACKED_TYPES if packed_elsewhere else frozenset()
         self._parts = {part.name: part for part in piece.parts}
         self._files: dict[Path, mmap.mmap] = {}
         self._memory: list[Array] = []  # that tensors point into
@@ -122,6 +126,9 @@ class ModelWeights:
             return self._zeros[:size]
         if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
             data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
+            if part.kind in self._unread_types:
+                advance(size)
+                return data
             for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
                 advance(len(piece := data[at : at + _PIECE_BYTES]))
                 piece[:: mmap.PAGESIZE].max()

@@ -29,6 +29,9 @@ _FIRST_SLOTS: Final = 2048
 _DROPPED: Final = -1  # in place of a slot; the kernel skips it too
 _CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
 
+Masks = dict[int, tuple[GgmlTensor, GgmlTensor]]
+"""For each mask of the library, by its address: a node that reads it, and the mask that takes its place."""
+
 
 class WindowCache:
     """Windows of ``span`` tokens. `take_over` comes first. ``before_growth`` is called when `resident` has risen."""
@@ -43,7 +46,6 @@ class WindowCache:
         self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # by slot
         self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
         self._targets, self._list = GgmlTensor(type=I32), GgmlTensor(type=I32)
-        self._masks: dict[int, tuple[GgmlTensor, GgmlTensor]] = {}  # for each of the library's: a reader, and ours
         self._wanted: Sequence[bool] = ()
         self._runs: list[tuple[int, int, int]] = []  # of the present pass: sequence, first position, rows
 
@@ -151,9 +153,9 @@ class WindowCache:
             row += n
         point_at(self._targets, np.concatenate([self._append(*run) for run in self._runs]).reshape(1, 1, 1, -1))
 
-    def watch(self, nodes: Iterable[GgmlTensor]) -> None:
-        """Note the masks of a graph, before its nodes are rewritten."""
-        self._masks = {
+    def masks_for(self, nodes: Iterable[GgmlTensor]) -> Masks:
+        """The masks of a graph, which `rewrite` puts in and `gather` fills."""
+        return {
             node.src[MASK]: (node, GgmlTensor(type=F16))
             for node in nodes
             if node.op == self._attends and self.uses(node)
@@ -165,11 +167,11 @@ class WindowCache:
             return _base(node.source(1)) in self._values
         return node.op == self._writes and _base(node) in self._values
 
-    def rewrite(self, node: GgmlTensor) -> GgmlTensor:
+    def rewrite(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
         """A node that `uses` this cache, with its memory in place of the library's."""
         if node.op == self._attends:
             caches = {index: self._tensor(node.source(index)) for index in (1, 2)}
-            return node.with_sources({**caches, MASK: self._masks[node.src[MASK]][1], LIST: self._list})
+            return node.with_sources({**caches, MASK: masks[node.src[MASK]][1], LIST: self._list})
         cache, given = self._tensor(node), node.source(0)
         (width, _, heads, _), (value, row, *_) = cache.ne, given.nb
         split = given.reshaped((width, given.ne[1], heads, 1), (value, row, value * width, 0))
@@ -177,10 +179,10 @@ class WindowCache:
         written.ne[:], written.nb[:], written.data = cache.ne, cache.nb, cache.data
         return written
 
-    def gather(self, *, joined: bool) -> None:
+    def gather(self, masks: Masks, *, joined: bool) -> None:
         """Make the lists and masks of the present pass, in the library's form: a list for each sequence, or one for all. Whether
         ``joined`` rows see each other is in the library's mask."""
-        (attention, own), *pruned = self._masks.values()
+        (attention, own), *pruned = masks.values()
         _, rows, _, lists = attention.source(0).ne
         seen = [self._slots[sequence][max(0, start - self.span + 1) :] for sequence, start, _ in self._runs]
         columns = max(map(len, seen)) if lists > 1 else sum(map(len, seen))

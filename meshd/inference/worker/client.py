@@ -77,6 +77,7 @@ class WorkerOptions:
     threads: int = 0  # 0: the fast cores that are free
     deterministic: bool = True
     prepack: str = "auto"
+    kernels: str = "auto"
     memory_bytes: int | None = None
     kv_bytes: int = 256 * MB
     max_batch: int = 32
@@ -108,6 +109,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         adapts=not options.threads,
         deterministic=options.deterministic,
         prepack=options.prepack,
+        kernels=options.kernels,
         private_budget_bytes=private_bytes,
         kv_budget_bytes=kv_bytes,
         context=spec.context,
@@ -316,6 +318,7 @@ class WorkerEngine(WorkerClient):
             pools=loaded.pools,
             version=loaded.version,
             build=loaded.build,
+            kernels=loaded.kernels,
             threads=config.threads,
             kv_tokens=loaded.kv_tokens,
         )

@@ -16,6 +16,9 @@ from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
 
+LIBRARY_KERNELS: Final = "library"
+"""As a setting and in a status: llama.cpp's kernels, and not meshd's own."""
+
 
 class WorkerConfig(Packed, frozen=True):
     """What a worker loads and its limits. ``kv_budget_bytes`` covers KV and boundary log of all its sessions,
@@ -30,6 +33,7 @@ class WorkerConfig(Packed, frozen=True):
     adapts: bool = False  # it takes fewer threads while the cores are busy (`threads.py`)
     deterministic: bool = True
     prepack: str = "auto"
+    kernels: str = "auto"
     private_budget_bytes: int | None = None
     kv_budget_bytes: int = 256 << 20
     context: int = 0  # 0: not known, no limit
@@ -69,6 +73,7 @@ class Loaded(Packed, frozen=True):
     pools: bool = False  # it is an `Embedder`
     version: str = ""  # of the library that computes
     build: str = ""  # what the library uses of this device
+    kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
 
 

@@ -20,12 +20,17 @@ IDS, OTHERS = np.random.default_rng(3).integers(3, 100, (2, PROMPT + 12))
 
 
 def assert_exact(source: Path, folder: Path, *, tolerance: float = 0.0) -> None:
-    """``folder`` has the stored ``source``. It is cut at up to three of its boundaries."""
-    truth = whole_logits(source, IDS.tolist(), prompt=PROMPT)
+    """``folder`` has the stored ``source``."""
+    assert_stages_give(whole_logits(source, IDS.tolist(), prompt=PROMPT), folder, tolerance=tolerance)
+
+
+def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=None) -> None:
+    """``truth`` is the logits of `IDS`. The model is cut at up to three of its boundaries."""
     assert np.isfinite(truth).all()
     legal = read_manifest(folder).spec.boundaries(stride_of(read_facts(folder).values))
     edges = sorted({*legal[:3], *legal[-2:]})
-    stages = [LlamaStage(folder, LayerRange(*ends), threads=1, kv_bytes=256 * MB) for ends in pairwise(edges)]
+    options = {"threads": 1, "kv_bytes": 256 * MB, "kernels": kernels}
+    stages = [LlamaStage(folder, LayerRange(*ends), **options) for ends in pairwise(edges)]
     for stage in stages:
         stage.measure()
 

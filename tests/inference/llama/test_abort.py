@@ -14,7 +14,7 @@ from meshd.inference.llama_engine.__main__ import load
 from meshd.inference.worker import framing, link, process
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.vocabulary import LayerRange
-from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits
+from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
@@ -55,4 +55,4 @@ def test_a_withdrawn_guess_ends_in_the_middle_of_its_pass(tmp_path, monkeypatch,
     stage.close()
     assert (list(answers), set(asked), vitals.failed) == ([1, 2, 4], {3}, 0)
     assert len(asked) < 55
-    assert Ran.read_untrusted(answers[4]).choices[0].logit == whole_logits(source, IDS, prompt=PROMPT)[-1].max()
+    assert Ran.read_untrusted(answers[4]).choices[0].logit == served_logits(source, IDS, prompt=PROMPT)[-1].max()

@@ -16,7 +16,7 @@ from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.sampling import draw
 from meshd.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
-from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits
+from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
@@ -42,7 +42,7 @@ def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_
                 with trio.fail_after(60):
                     while not (guess := drafts.propose(ids, (), 3)):
                         await woken.acquire()
-                logits = whole_logits(source, [*ids, *guess[:-1]], prompt=len(PROMPT))
+                logits = served_logits(source, [*ids, *guess[:-1]], prompt=len(PROMPT))
                 assert list(guess) == logits[-3:].argmax(-1).tolist()
                 ids += [*guess[:right], 7]
             drafts.close()
@@ -59,5 +59,5 @@ async def follows_a_long_text(source, drafter):
     for keep, end in ((0, 574), *((at, at + 1) for at in range(574, 580))):
         await line.change(keep, text[keep:end])
         read = text[:FIRST_IDS] + text[FIRST_IDS + left_out(end, CONTEXT) : end]
-        (drawn,) = draw(whole_logits(source, read, prompt=len(read))[-1:], end, sampling)
+        (drawn,) = draw(served_logits(source, read, prompt=len(read))[-1:], end, sampling)
         assert (await line.guess()).token == drawn.token

@@ -1,0 +1,94 @@
+"""Names for an engine's arithmetic (``arith``). Two engines with one name compute the same bits.
+
+The library's version and the processor's features do not say enough. Its results also depend on the compiler that built it and on
+the system's C library, whose ``sinf`` and ``expf`` round differently. So its name includes what it really computes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import hashlib
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.devices import ArenaOptions
+from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, function
+from meshd.inference.llama_engine.library import describe
+from meshd.models.gguf.tensor_types import TYPES
+
+_ADDRESS, _INT, _INT64, _FLOAT = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
+_ARENA_BYTES: Final = 4 << 20
+_WIDTH: Final = 256
+_ROWS: Final = 64  # and positions; with the 128 frequencies of a row they make thousands of angles
+_ON_ROWS: Final = ("silu", "gelu", "sigmoid", "tanh", "exp", "softplus", "soft_max")
+_WEIGHTS: Final = ("F16", "Q8_0", "Q4_K", "Q6_K")
+
+
+def name_of(*facts: object) -> str:
+    """A short hash of values with a stable ``repr``."""
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:12]
+
+
+def library_name(*facts: object) -> str:
+    """The name of the library's arithmetic on this device, when it is used as ``facts`` say."""
+    return name_of(describe(), sample_results(), *facts)
+
+
+@functools.cache
+def sample_results() -> str:
+    """A hash of what the library's usual operators make of fixed inputs, on the processor."""
+    arena = function("init", _ADDRESS, ArenaOptions)(ArenaOptions(_ARENA_BYTES, None, False))
+    try:
+        graph = function("new_graph", _ADDRESS, _ADDRESS)(arena)
+        results = list(_samples(arena))
+        for result in results:
+            function("build_forward_expand", None, _ADDRESS, _ADDRESS)(graph, result)
+        with contextlib.closing(CpuBackend(1)) as backend:
+            backend.compute_handle(graph)
+        size_of = function("nbytes", ctypes.c_size_t, _ADDRESS)
+        return name_of(
+            hashlib.sha256(b"".join(ctypes.string_at(_data(each), size_of(each)) for each in results)).digest()
+        )
+    finally:
+        function("free", None, _ADDRESS)(arena)
+
+
+def _data(tensor: int) -> int:
+    return int(function("get_data", _ADDRESS, _ADDRESS)(tensor))
+
+
+def _samples(arena: int) -> Iterator[int]:
+    def tensor(kind: int, *shape: int) -> int:
+        new = function("new_tensor", _ADDRESS, _ADDRESS, _INT, _INT, _ADDRESS)
+        return int(new(arena, kind, len(shape), (_INT64 * 4)(*shape)))
+
+    def filled(kind: int, *shape: int) -> int:
+        made = tensor(kind, *shape)
+        quantize = function(
+            "quantize_chunk", ctypes.c_size_t, _INT, _ADDRESS, _ADDRESS, _INT64, _INT64, _INT64, _ADDRESS
+        )
+        quantize(kind, values.ctypes.data, _data(made), 0, int(np.prod(shape[1:])), _WIDTH, None)
+        return made
+
+    values = (np.arange(_WIDTH * _ROWS) * 2654435761 % 65521 / 8192 - 4).astype(np.float32)
+    positions = tensor(TYPES["I32"], _ROWS)
+    ctypes.memmove(_data(positions), (np.arange(_ROWS, dtype=np.int32) * 509).tobytes(), 4 * _ROWS)
+    rows = filled(F32, _WIDTH, _ROWS)
+    row = filled(F32, _WIDTH, 1)
+    cache = filled(F16, _WIDTH, _ROWS)
+
+    for name in _ON_ROWS:
+        yield function(name, _ADDRESS, _ADDRESS, _ADDRESS)(arena, rows)
+    yield function("rms_norm", _ADDRESS, _ADDRESS, _ADDRESS, _FLOAT)(arena, rows, 1e-6)
+    rope = function("rope", _ADDRESS, _ADDRESS, _ADDRESS, _ADDRESS, _INT, _INT)
+    yield rope(arena, filled(F32, _WIDTH, 1, _ROWS), positions, _WIDTH, 0)
+    multiply = function("mul_mat", _ADDRESS, _ADDRESS, _ADDRESS, _ADDRESS)
+    attend = function("flash_attn_ext", _ADDRESS, *[_ADDRESS] * 5, _FLOAT, _FLOAT, _FLOAT)
+    for inputs in (row, rows):
+        yield attend(arena, inputs, cache, cache, None, 0.01, 0, 0)
+        for name in _WEIGHTS:
+            yield multiply(arena, filled(TYPES[name], _WIDTH, 8), inputs)

@@ -1,0 +1,146 @@
+"""Turns the mask of a pass into the plan by which attention.c works: which cells each row sees, and which rows go together.
+
+All layers with one mask share the plan, so it is made once for each pass.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.cell_lists import HIDDEN, LIST, mask_of
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
+
+_MOST_QUERIES: Final = 64  # of a task
+_FEWEST_QUERIES: Final = 24  # fewer would spend more time on reading the cache than on computing
+_MOST_SCORES: Final = 1 << 17  # of a task, so that they stay in the processor's cache
+
+
+@dataclass(frozen=True, slots=True)
+class RowGroup:
+    """Consecutive rows of one session. Row ``i`` attends to ``cells[sees[i, 0] : sees[i, 1]]``."""
+
+    cells: Array
+    sees: Array
+
+
+def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
+    """Group the rows of a boolean mask ``[rows, columns]``, whose columns stand for ``cells``.
+
+    A row joins the one before if it sees that one's last cell. No other session does, so no session reads another's cells.
+    """
+    if len(visible) == 1:
+        own = cells[visible[0]]
+        yield RowGroup(own, np.array([[0, len(own)]]))
+        return
+    first = visible.argmax(1)
+    last = visible.shape[1] - 1 - visible[:, ::-1].argmax(1)
+    joins = visible[np.arange(1, len(visible)), last[:-1]]
+    for begin, end in pairwise([0, *(np.flatnonzero(~joins) + 1).tolist(), len(visible)]):
+        rows = visible[begin:end]
+        seen = rows.any(0)
+        places = seen.cumsum()
+        sees = np.stack([places[first[begin:end]] - 1, places[last[begin:end]]], 1)
+        has_no_gaps = np.count_nonzero(rows) == (sees[:, 1] - sees[:, 0]).sum()
+        if has_no_gaps:
+            yield RowGroup(cells[seen], sees)
+        else:
+            for row in rows:
+                yield from row_groups(row[None], cells)
+
+
+class _Plan(ctypes.Structure):
+    """``AttentionPlan`` in kernels.h."""
+
+    _fields_ = [
+        ("cells", ctypes.c_void_p),
+        ("sees", ctypes.c_void_p),
+        ("tasks", ctypes.c_void_p),
+        ("task_count", ctypes.c_int64),
+        ("scratch", ctypes.c_void_p),
+        ("scratch_size", ctypes.c_int64),
+    ]
+
+
+class AttentionPlan:
+    """The plan for ``node``, and for all that have its `key_of`. Call `update` before each pass, when the mask is there."""
+
+    def __init__(self, node: GgmlTensor, kernels: Kernels, scratch: Scratch, threads: int) -> None:
+        self._node = node
+        self._kernels = kernels
+        self._scratch = scratch
+        self._threads = threads
+        queries, keys, values = (node.source(index) for index in range(3))
+        _, self._rows, heads, self._lists = queries.ne
+        self._cache_heads = keys.ne[2]
+        self._group = heads // self._cache_heads
+        self._width = max(keys.ne[0], values.ne[0])
+        self._cells = min(keys.ne[1], values.ne[1])
+        self._plan = _Plan()
+        self._arrays: tuple[Array, ...] = ()  # that the plan points into
+        self.address = ctypes.addressof(self._plan)
+
+    @staticmethod
+    def key_of(node: GgmlTensor) -> tuple[object, ...]:
+        """All of a node that its plan depends on."""
+        return (node.src[3], node.src[LIST], *(bytes(node.source(index).ne) for index in range(3)))
+
+    def update(self) -> None:
+        """Raises EngineFailed for a mask that does not fit the node."""
+        cells: list[Array] = []
+        sees: list[Array] = []
+        tasks: list[tuple[int, int]] = []
+        cell_count = query_count = scratch_size = 0
+        for group in self._groups():
+            queries = len(group.sees) * self._group
+            step = self._task_queries(queries, len(group.cells))
+            end = query_count + queries
+            tasks += [(begin, min(begin + step, end)) for begin in range(query_count, end, step)]
+            cells.append(group.cells)
+            sees.append(group.sees + cell_count)
+            scratch_size = max(scratch_size, self._kernels.attention_scratch(step, len(group.cells), self._width))
+            cell_count += len(group.cells)
+            query_count = end
+        self._arrays = (
+            np.concatenate(cells, dtype=np.int32),
+            np.concatenate(sees, dtype=np.int32),
+            np.array(tasks, np.int32),
+            self._scratch.of(scratch_size * self._threads),
+        )
+        if self._arrays[0].max(initial=0) >= self._cells:
+            raise EngineFailed("llama.cpp lists a cell that its cache does not have")
+        plan = self._plan
+        plan.cells, plan.sees, plan.tasks, plan.scratch = (array.ctypes.data for array in self._arrays)
+        plan.task_count = len(tasks)
+        plan.scratch_size = scratch_size
+
+    def _groups(self) -> Iterator[RowGroup]:
+        mask = mask_of(self._node)
+        lists = self._cell_lists(mask.shape[3])
+        fits = mask.shape[0] == len(lists) == self._lists and mask.shape[2] >= self._rows
+        if not fits or lists.shape[1] != mask.shape[3]:
+            raise EngineFailed(f"llama.cpp's attention has a mask of {mask.shape} for lists of {lists.shape}")
+        for own, cells in zip(mask[:, 0, : self._rows], lists, strict=True):
+            yield from row_groups((own != HIDDEN) & (cells >= 0), cells)
+
+    def _cell_lists(self, columns: int) -> Array:
+        """``[lists, columns]``. Without a list, a column is the cell of that number."""
+        if not self._node.src[LIST]:
+            return np.broadcast_to(np.arange(columns, dtype=np.int32), (self._lists, columns))
+        listed = self._node.source(LIST)
+        memory = (ctypes.c_char * (listed.nb[1] * listed.ne[1])).from_address(listed.data)
+        return np.ndarray(listed.ne[1::-1], np.int32, memory, strides=listed.nb[1::-1])
+
+    def _task_queries(self, queries: int, cells: int) -> int:
+        """How many of a group's queries make one task. The tasks are about equal, and there is one for every thread."""
+        most = min(max(_MOST_SCORES // max(cells, 1), _FEWEST_QUERIES), _MOST_QUERIES)
+        tasks = max(-(-queries // most), -(-self._threads // (self._cache_heads * self._lists)))
+        step = -(-queries // tasks)
+        return step + -step % 4 if step > 4 else step  # the kernel takes four at once

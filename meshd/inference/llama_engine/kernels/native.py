@@ -1,0 +1,134 @@
+"""Loads the compiled kernels that suit this processor, checks them against known results, and makes calls of them."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import mmap
+import struct
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
+from meshd.inference.llama_engine.kernels import build
+
+KNOWN_FINGERPRINTS: Final = {1: 0xE9C62074B838E7F4, 15: 0x532EC1303F659D6D}
+"""What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
+
+_ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
+_FINGERPRINT_BYTES: Final = 4 << 20
+_ALL_THREADS: Final = -1
+_NEEDS: Final = {
+    "avx512-vnni": {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"},
+    "avx2": {"AVX2", "FMA", "F16C"},
+    "neon-dot": {"NEON", "ARM_FMA", "DOTPROD"},
+    "neon": {"NEON", "ARM_FMA"},
+}
+"""The processor's features for each set of kernels, as llama.cpp names them."""
+
+
+class KernelCall(ctypes.Structure):
+    """``Call`` in kernels.h. To ggml, ``shell`` is a node that calls the kernel on all threads."""
+
+    _fields_ = [
+        ("shell", GgmlTensor),
+        ("node", _ADDRESS),
+        ("operand", _ADDRESS),
+        ("scratch", _ADDRESS),
+        ("most_threads", _INT64),
+        ("taken", _INT64),
+    ]
+
+
+class Kernels:
+    """The build ``name`` in the file at ``path``. Raises OSError."""
+
+    def __init__(self, name: str, path: Path) -> None:
+        self.name = name
+        self._library = ctypes.CDLL(str(path))
+        self._blank_calls: dict[str, bytes] = {}
+        self.pack = self._function("pack", None, _INT, _INT64, _INT64, _ADDRESS, _INT64, _INT64, _ADDRESS)
+        self.product_scratch = self._function("product_scratch", _INT64, _INT, _INT64, _INT64, _INT64)
+        self.attention_scratch = self._function("attention_scratch", _INT64, _INT64, _INT64, _INT64)
+        self._fingerprint = self._function("fingerprint", ctypes.c_uint64, _INT64, _INT, _ADDRESS)
+
+    def _function(self, name: str, result: type | None, *arguments: type) -> ctypes._NamedFuncPointer:
+        found = self._library[name]
+        found.restype = result
+        found.argtypes = arguments
+        return found
+
+    def fingerprint(self, rows: int, threads: int = 2) -> int:
+        """A hash of what every kernel makes of made-up inputs of 1 to 70 ``rows``."""
+        memory = untouched(_FINGERPRINT_BYTES)
+        return int(self._fingerprint(rows, threads, memory.ctypes.data))
+
+    def call(self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0) -> GgmlTensor:
+        """A node for a `Graph`, which computes ``node`` with a kernel. The caller has checked the shapes, and keeps all alive."""
+        if kernel not in self._blank_calls:
+            self._blank_calls[kernel] = self._blank_call(kernel)
+        call = KernelCall.from_buffer_copy(self._blank_calls[kernel])
+        call.node = ctypes.addressof(node)
+        call.operand = operand
+        call.scratch = scratch
+        call.most_threads = most_threads
+        shell: GgmlTensor = call.shell  # it keeps the call alive
+        return shell
+
+    def _blank_call(self, kernel: str) -> bytes:
+        shell = GgmlTensor(op=operator("CUSTOM"), flags=COMPUTE, ne=(1, 1, 1, 1), name=kernel.encode())
+        function = ctypes.cast(self._library[kernel], _ADDRESS).value
+        shell.op_params[:6] = struct.unpack("6i", struct.pack("PiP", function, _ALL_THREADS, 0))
+        return bytes(KernelCall(shell))
+
+
+def kernels_for(features: Collection[str]) -> Kernels:
+    """The best kernels for a processor with these ``features``. Raises EngineFailed, which says why there are none."""
+    system = "linux" if sys.platform == "android" else sys.platform
+    is_64_bit = ctypes.sizeof(_ADDRESS) == 8
+    for target in build.TARGETS:
+        if is_64_bit and target.system == system and _NEEDS[target.kernels] <= set(features):
+            return _checked(target)
+    raise EngineFailed("they need a 64-bit ARM processor or one with AVX2, and a build of llama.cpp that uses it")
+
+
+@functools.cache
+def _checked(target: build.Target) -> Kernels:
+    path = target.path
+    if not build.is_current(path):
+        raise EngineFailed(
+            f"{path.name} is missing, or of another version; install meshd again (in a checkout: `make kernels`)"
+        )
+    try:
+        kernels = Kernels(target.kernels, path)
+    except (OSError, AttributeError) as error:
+        raise EngineFailed(f"{path} does not load ({error}); install meshd again") from error
+    if any(kernels.fingerprint(rows) != known for rows, known in KNOWN_FINGERPRINTS.items()):
+        raise EngineFailed(f"{path.name} does not give the known results on this processor")
+    return kernels
+
+
+def untouched(size: int) -> Array:
+    """Zero bytes that begin on a page, and take memory only where they are written. Raises MemoryError."""
+    try:
+        return np.frombuffer(mmap.mmap(-1, max(size, 1), access=mmap.ACCESS_COPY), np.uint8)
+    except OSError as error:
+        raise MemoryError(f"no room for {size} bytes") from error
+
+
+class Scratch:
+    """Working memory that the calls of one context share. Who gets it keeps it alive, because a larger one may replace it."""
+
+    def __init__(self) -> None:
+        self._memory = untouched(0)
+
+    def of(self, size: int) -> Array:
+        """At least ``size`` bytes."""
+        if len(self._memory) < size:
+            self._memory = untouched(2 * size)
+        return self._memory

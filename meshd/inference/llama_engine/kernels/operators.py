@@ -1,0 +1,188 @@
+"""Which kernel computes a node of ggml's graph, if any does.
+
+The kernels trust their tensors, and a model's file may come from anybody. So every type, shape and stride that a kernel relies on
+is checked here. A node that fails a check is left to the library.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+from collections.abc import Callable
+from typing import Final
+
+from meshd.inference.llama_engine.cell_lists import I32, LIST, MASK
+from meshd.inference.llama_engine.ggml import F16, F32, VIEW_OPERATORS, GgmlTensor, function, operator
+from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
+
+PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
+"""The kernels that need more than their node."""
+
+_MOST_EXPERTS: Final = 1024  # as in kernels.h
+_MOST_ROWS: Final = 65_535  # of a product: they are counted in 16 bits
+_MOST_RANKED: Final = 4096  # ranking takes the square of that
+_HEAD_UNIT: Final = 16  # the widest vector
+_SINKS: Final = 4
+_UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP")
+_GATED: Final = ("SWIGLU", "GEGLU", "SWIGLU_OAI")
+_MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
+_ROUND_ONCE: Final = ("ADD", "ADD_ID", "SUB", "MUL", "DIV", "SQR", "SQRT", "CLAMP", "RELU", "NEG", "ABS", "REGLU")
+_EXACT_IN_LIBRARY: Final = frozenset((*VIEW_OPERATORS, *_MOVES, *_ROUND_ONCE))
+"""Operators that only move values or round each once, so that every build of the library gives the same bits."""
+
+
+def kernel_for(node: GgmlTensor) -> str | None:
+    """The name of the kernel that can compute ``node``. A product also needs its weights packed."""
+    found = _choices().get(node.op)
+    return found(node) if found else None
+
+
+def is_exact_in_library(node: GgmlTensor) -> bool:
+    """Whether the library's result has the same bits on every device and in every batch."""
+    name = name_of(node)
+    has_bias = node.op_params[1] != 0
+    return name in _EXACT_IN_LIBRARY or (name == "SCALE" and not has_bias)
+
+
+def name_of(node: GgmlTensor) -> str:
+    """ggml's name for what a node does, such as ``ADD`` or ``SILU``."""
+    return str(function("op_desc", ctypes.c_char_p, ctypes.c_void_p)(ctypes.addressof(node)).decode())
+
+
+@functools.cache
+def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
+    by_name: dict[str, Callable[[GgmlTensor], str | None]] = {
+        "MUL_MAT": _product,
+        "MUL_MAT_ID": _product_with_experts,
+        "FLASH_ATTN_EXT": _attention,
+        "ROPE": _rope,
+        "RMS_NORM": lambda node: "rms_norm" if _keeps_shape(node) else None,
+        "NORM": lambda node: "norm" if _keeps_shape(node) else None,
+        "L2_NORM": lambda node: "l2_norm" if _keeps_shape(node) else None,
+        "SOFT_MAX": lambda node: "soft_max" if _keeps_shape(node) and not any(node.src[1:3]) else None,
+        "SUM_ROWS": lambda node: "sum_rows" if _keeps_rows(node, F32) else None,
+        "ARGSORT": lambda node: "argsort" if _can_rank(node) and node.ne[0] == node.source(0).ne[0] else None,
+        "TOP_K": lambda node: "top_k" if _can_rank(node) else None,
+        "UNARY": _unary,
+        "GLU": _gated,
+        "SSM_CONV": _convolution,
+        "GATED_DELTA_NET": _delta_net,
+    }
+    return {operator(name): choose for name, choose in by_name.items()}
+
+
+def _has_rows(tensor: GgmlTensor, kind: int = F32) -> bool:
+    """Whether the values of each row lie side by side."""
+    return bool(tensor.type == kind and tensor.nb[0] == (2 if kind == F16 else 4))
+
+
+def _is_contiguous(tensor: GgmlTensor) -> bool:
+    return _has_rows(tensor) and bool(
+        function("is_contiguous", ctypes.c_bool, ctypes.c_void_p)(ctypes.addressof(tensor))
+    )
+
+
+def _keeps_rows(node: GgmlTensor, kind: int) -> bool:
+    given = node.source(0)
+    return _has_rows(given) and _has_rows(node, kind) and given.ne[1:] == node.ne[1:]
+
+
+def _keeps_shape(node: GgmlTensor) -> bool:
+    return _keeps_rows(node, F32) and node.ne[0] == node.source(0).ne[0]
+
+
+def _can_rank(node: GgmlTensor) -> bool:
+    return _keeps_rows(node, I32) and node.ne[0] <= node.source(0).ne[0] <= _MOST_RANKED
+
+
+def _unary(node: GgmlTensor) -> str | None:
+    name = name_of(node)
+    return f"unary_{name.lower()}" if name in _UNARY and _keeps_shape(node) else None
+
+
+def _gated(node: GgmlTensor) -> str | None:
+    if node.src[1]:
+        fits = _keeps_shape(node) and _has_rows(node.source(1)) and node.source(1).ne[:] == node.ne[:]
+    else:
+        fits = _keeps_rows(node, F32) and node.source(0).ne[0] == 2 * node.ne[0]
+    name = name_of(node)
+    return name.lower() if fits and name in _GATED else None
+
+
+def _multiplies(node: GgmlTensor) -> bool:
+    weights = node.source(0)
+    inputs = node.source(1)
+    height, rows, planes, cubes = node.ne
+    has_shapes = weights.ne[:2] == [inputs.ne[0], height] and rows * planes * cubes <= _MOST_ROWS
+    return has_shapes and _has_rows(inputs) and _is_contiguous(node)
+
+
+def _product(node: GgmlTensor) -> str | None:
+    is_plain = node.source(0).ne[2:] == [1, 1] and node.source(1).ne[1:] == node.ne[1:] and not node.src[2]
+    return PRODUCT if is_plain and _multiplies(node) else None
+
+
+def _product_with_experts(node: GgmlTensor) -> str | None:
+    ids = node.source(2)
+    has_ids = _has_rows(ids, I32) and ids.ne[:] == [*node.ne[1:3], 1, 1] and not node.src[3]
+    has_inputs = node.source(1).ne[2:] == node.ne[2:] and node.source(1).ne[1] > 0 and node.ne[3] == 1
+    return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MOST_EXPERTS and _multiplies(node) else None
+
+
+def _attention(node: GgmlTensor) -> str | None:
+    """`AttentionPlan` checks the mask's shape and the cells, which change from pass to pass."""
+    queries, keys, values = (node.source(index) for index in range(3))
+    width, rows, heads, lists = queries.ne
+    has_types = _has_rows(queries) and _has_rows(keys, F16) and _has_rows(values, F16) and _is_contiguous(node)
+    has_widths = width == keys.ne[0] and width % _HEAD_UNIT == 0 and values.ne[0] % _HEAD_UNIT == 0
+    has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[3] == 1 and keys.ne[2] > 0 and heads % keys.ne[2] == 0
+    has_result = node.ne[:] == [values.ne[0], heads, rows, lists]
+    has_sinks = not node.src[_SINKS] or (_has_rows(node.source(_SINKS)) and node.source(_SINKS).ne[0] == heads)
+    has_list = not node.src[LIST] or (node.source(LIST).type == I32 and not node.source(LIST).op)
+    fits = has_types and has_widths and has_heads and has_result and has_sinks and has_list
+    return ATTENTION if fits and _only_hides(node) else None
+
+
+def _only_hides(attention: GgmlTensor) -> bool:
+    """Whether its mask is an input of the graph, the same for all heads, and adds nothing to the scores (as ALiBi would)."""
+    if not attention.src[MASK] or attention.op_params[1]:
+        return False
+    mask = attention.source(MASK)
+    return bool(mask.type == F16 and not mask.op and mask.ne[2] <= 1)
+
+
+def _rope(node: GgmlTensor) -> str | None:
+    rotation = RopeParameters.of(node)
+    positions = node.source(1)
+    is_within = 0 <= rotation.offset <= node.ne[0] - rotation.dimensions
+    has_positions = _has_rows(positions, I32) and positions.ne[0] >= rotation.axes * node.ne[2]
+    has_factors = not node.src[FACTORS] or _is_weight(node.source(FACTORS), rotation.dimensions // 2)
+    return ROPE if _keeps_shape(node) and rotation.is_known and is_within and has_positions and has_factors else None
+
+
+def _is_weight(tensor: GgmlTensor, width: int) -> bool:
+    return _has_rows(tensor) and not tensor.op and tensor.ne[0] >= width
+
+
+def _convolution(node: GgmlTensor) -> str | None:
+    inputs = node.source(0)
+    weights = node.source(1)
+    channels, tokens, sequences, _ = node.ne
+    has_shapes = inputs.ne[:] == [weights.ne[0] - 1 + tokens, channels, sequences, 1] and weights.ne[1] == channels
+    return "ssm_conv" if has_shapes and all(map(_has_rows, (node, inputs, weights))) else None
+
+
+def _delta_net(node: GgmlTensor) -> str | None:
+    sources = [node.source(index) for index in range(6)]
+    queries, keys, values, gates, betas, states = sources
+    width, heads, tokens, sequences = values.ne
+    has_keys = all(
+        (each.ne[0], each.ne[2]) == (width, tokens) and all(each.ne) and sequences % each.ne[3] == 0
+        for each in (queries, keys)
+    )
+    has_gates = gates.ne[:] == betas.ne[:] == [1, heads, tokens, sequences]
+    has_states = _is_contiguous(states) and states.ne[:] == [width, width, heads, sequences]
+    keeps_one_state = node.op_params[0] == 1
+    has_result = _is_contiguous(node) and node.ne[:] == [width * heads, (tokens + width) * sequences, 1, 1]
+    fits = has_keys and has_gates and has_states and keeps_one_state and has_result
+    return "gated_delta_net" if fits and all(map(_has_rows, sources)) else None

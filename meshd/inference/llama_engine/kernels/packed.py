@@ -1,0 +1,135 @@
+"""The weights of a slice's products, in the order in which the kernels read them (products.c).
+
+They are read from the store's files a piece at a time. The library's own tensors still point into those files, but it reads them
+only to look a token up, so the weights are in memory once. Errors: MemoryError, ModelRefused, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import mmap
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.inference.llama_engine.ggml import GgmlTensor
+from meshd.inference.llama_engine.kernels.native import Kernels, untouched
+from meshd.models.gguf.tensor_types import BLOCKS, TYPES
+from meshd.models.gguf.writer import Part
+
+QUANTISED_TYPES: Final = ("Q4_K", "Q5_K", "Q6_K", "Q8_0", "Q4_0", "Q5_0", "IQ4_XS", "IQ4_NL", "MXFP4")
+PACKED_TYPES: Final = frozenset(TYPES[name] for name in (*QUANTISED_TYPES, "F32", "F16", "BF16"))
+PACKED_ROWS: Final = 32  # as in kernels.h
+_ALIGNMENT: Final = 64
+
+
+@dataclass(frozen=True, slots=True)
+class _Matrices:
+    """``count`` matrices of ``height`` rows: one, or one for each expert. ``origin`` is where the library has them."""
+
+    part: Part
+    origin: int
+    width: int
+    height: int
+    count: int
+
+    @property
+    def row_bytes(self) -> int:
+        values, size = BLOCKS[self.part.kind]
+        return self.width // values * size
+
+    @property
+    def packed_bytes(self) -> int:
+        size = self.count * _round_up(self.height, PACKED_ROWS) * self.row_bytes
+        return _round_up(size, _ALIGNMENT)
+
+
+class PackedWeights:
+    """Packs those of ``tensors`` that are whole ``parts`` of a known type, on ``threads`` threads. ``progress`` receives 0..1."""
+
+    def __init__(
+        self,
+        kernels: Kernels,
+        parts: Iterable[Part],
+        tensors: Iterable[GgmlTensor],
+        threads: int = 1,
+        progress: Callable[[float], None] = lambda _part: None,
+    ) -> None:
+        self._kernels = kernels
+        self._progress = progress
+        by_name = {part.name.encode(): part for part in parts}
+        self._matrices = {
+            tensor.name: _Matrices(by_name[tensor.name], tensor.data, *tensor.ne[:3])
+            for tensor in tensors
+            if _is_packable(tensor, by_name.get(tensor.name))
+        }
+        # A stand-in is all zeros, and so takes no memory. Those come last, so that they share no huge page with the others.
+        stored = [each for each in self._matrices.values() if each.part.pieces is not None]
+        stand_ins = [each for each in self._matrices.values() if each.part.pieces is None]
+        self._total_bytes = sum(each.packed_bytes for each in stored)
+        self._memory = untouched(self._total_bytes + max((each.packed_bytes for each in stand_ins), default=0))
+        self._ask_for_huge_pages()
+        self._addresses: dict[str, int] = {}
+        address = self._memory.ctypes.data
+        for matrices in stored:
+            self._addresses[matrices.part.name] = address
+            address += matrices.packed_bytes
+        self._addresses |= {each.part.name: address for each in stand_ins}
+        self._done_bytes = 0
+        self._counting = threading.Lock()
+        with ThreadPoolExecutor(threads) as pool:
+            list(pool.map(self._pack, stored))
+
+    def address_of(self, weights: GgmlTensor) -> int | None:
+        """Where a tensor lies packed, or some of its rows that begin at a multiple of `PACKED_ROWS`. None if it does not."""
+        matrices = self._matrices.get(weights.name)
+        if matrices is None or (weights.type, weights.ne[0]) != (matrices.part.kind, matrices.width):
+            return None
+        offset = weights.data - matrices.origin
+        first_row, odd_bytes = divmod(offset, matrices.row_bytes)
+        is_whole = offset == 0 and weights.ne[1:] == [matrices.height, matrices.count, 1]
+        is_stripe = (
+            weights.ne[2:] == [matrices.count, 1] == [1, 1]
+            and not (odd_bytes or first_row % PACKED_ROWS)
+            and 0 <= first_row <= matrices.height - weights.ne[1]
+        )
+        return self._addresses[matrices.part.name] + offset if is_whole or is_stripe else None
+
+    def _ask_for_huge_pages(self) -> None:
+        """With small pages, both packing and every pass would wait for the page tables."""
+        if sys.platform == "linux" and self._total_bytes:
+            with contextlib.suppress(OSError):
+                self._memory.base.obj.madvise(mmap.MADV_HUGEPAGE, 0, self._total_bytes)
+
+    def _pack(self, matrices: _Matrices) -> None:
+        part = matrices.part
+        packed = self._addresses[part.name]
+        done_rows = 0
+        for piece in part.pieces() if part.pieces else ():
+            rows, odd_bytes = divmod(len(piece), matrices.row_bytes)
+            if odd_bytes or done_rows + rows > matrices.count * matrices.height:
+                raise ModelRefused(
+                    f"{part.name} does not consist of {matrices.height} rows of {matrices.width} weights"
+                )
+            self._kernels.pack(part.kind, matrices.width, matrices.height, piece, done_rows, rows, packed)
+            done_rows += rows
+            with self._counting:
+                self._done_bytes += len(piece)
+                self._progress(self._done_bytes / self._total_bytes)
+
+
+def _is_packable(tensor: GgmlTensor, part: Part | None) -> bool:
+    if part is None or part.kind not in PACKED_TYPES or tensor.type != part.kind or tensor.op:
+        return False
+    width = tensor.ne[0]
+    has_whole_blocks = width == part.shape[-1] and width % BLOCKS[part.kind][0] == 0
+    return has_whole_blocks and tensor.ne[3] == 1 and 0 < math.prod(tensor.ne) == math.prod(part.shape)
+
+
+def _round_up(n: int, unit: int) -> int:
+    return n + -n % unit

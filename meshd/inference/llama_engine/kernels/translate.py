@@ -1,0 +1,126 @@
+"""Replaces nodes of ggml's graph by calls of meshd's kernels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from meshd import device
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
+from meshd.inference.llama_engine.kernels import operators, rope
+from meshd.inference.llama_engine.kernels.attention import AttentionPlan
+from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, untouched
+from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, kernel_for
+from meshd.inference.llama_engine.kernels.packed import PackedWeights
+from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part
+
+
+class SliceKernels:
+    """The kernels with what they need for one slice: its packed weights and working memory. ``nodes`` is any graph of the slice,
+    and ``parts`` are its tensors. See `PackedWeights` for the rest."""
+
+    def __init__(
+        self,
+        kernels: Kernels,
+        parts: Iterable[Part],
+        nodes: Iterable[GgmlTensor],
+        threads: int = 1,
+        progress: Callable[[float], None] = lambda _part: None,
+    ) -> None:
+        self.kernels = kernels
+        self.most_threads = max(threads, device.cores())
+        used = (node.source(0) for node in nodes if kernel_for(node) == PRODUCT)
+        self.weights = PackedWeights(kernels, parts, used, threads, progress)
+        self.product_scratch = Scratch()
+        self.attention_scratch = Scratch()
+
+    def kernel_for(self, node: GgmlTensor) -> str | None:
+        """The kernel that computes ``node``, or None if the library does."""
+        kernel = kernel_for(node)
+        lacks_weights = kernel == PRODUCT and self.weights.address_of(node.source(0)) is None
+        return None if lacks_weights else kernel
+
+    def inexact(self, nodes: Iterable[GgmlTensor]) -> set[str]:
+        """What the library computes of ``nodes`` in a way of its own: operators, and the types of products' weights."""
+        left = (node for node in nodes if not operators.is_exact_in_library(node) and not self.kernel_for(node))
+        return {self._describe(node) for node in left}
+
+    def _describe(self, node: GgmlTensor) -> str:
+        is_plain_product = kernel_for(node) == PRODUCT and not node.source(0).op
+        return TYPES(node.source(0).type).name if is_plain_product else operators.name_of(node)
+
+
+class GraphCalls:
+    """The calls for the nodes of one graph, asked for in their order. Keep it as long as those, and call `prepare` before each
+    pass."""
+
+    def __init__(self, own: SliceKernels) -> None:
+        self._own = own
+        self._kept: list[object] = []  # all that the calls point to
+        self._plans: dict[object, AttentionPlan] = {}
+        self._angles: dict[object, Array] = {}
+        self._quantized: object = None  # which inputs the products' scratch has
+
+    def calls(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
+        """The nodes that take the place of ``node``, or None if the library computes it."""
+        is_work = node.flags & COMPUTE and all(node.ne)
+        kernel = self._own.kernel_for(node) if is_work else None
+        if kernel is None:
+            return None
+        self._kept.append(node)
+        if kernel == PRODUCT:
+            return self._product(node)
+        if kernel == ROPE:
+            return self._rope(node)
+        if kernel == ATTENTION:
+            return [self._call(ATTENTION, node, self._plan(node).address)]
+        return [self._call(kernel, node)]
+
+    def interrupt(self) -> None:
+        """Note that something else runs before the next call, and may change a tensor or use the scratch."""
+        self._quantized = None
+
+    def prepare(self) -> None:
+        """Read the masks of the coming pass."""
+        for plan in self._plans.values():
+            plan.update()
+
+    def _call(self, kernel: str, node: GgmlTensor, operand: int = 0, scratch: int = 0) -> GgmlTensor:
+        return self._own.kernels.call(kernel, node, self._own.most_threads, operand, scratch)
+
+    def _product(self, node: GgmlTensor) -> list[GgmlTensor]:
+        """Products that follow each other often have the same inputs, which are then rounded once."""
+        own = self._own
+        weights = node.source(0)
+        rows = node.ne[1] * node.ne[2] * node.ne[3]
+        scratch = own.product_scratch.of(
+            own.kernels.product_scratch(weights.type, weights.ne[0], rows, own.most_threads)
+        )
+        self._kept.append(scratch)
+        address = scratch.ctypes.data
+        calls = []
+        inputs = (address, node.src[1], node.src[2], weights.type, weights.ne[2])
+        if inputs != self._quantized:
+            calls.append(self._call("quantize", node, scratch=address))
+            self._quantized = inputs
+        calls.append(self._call(PRODUCT, node, own.weights.address_of(weights) or 0, address))
+        return calls
+
+    def _rope(self, node: GgmlTensor) -> list[GgmlTensor]:
+        """The first rotation of each kind computes the angles for all."""
+        calls = []
+        key = (bytes(node.op_params), node.src[1], node.src[rope.FACTORS], node.ne[2])
+        if key not in self._angles:
+            frequencies = rope.frequencies(node)
+            self._kept.append(frequencies)
+            self._angles[key] = untouched(8 * len(frequencies) * node.ne[2])
+            calls.append(self._call("rope_angles", node, frequencies.ctypes.data, self._angles[key].ctypes.data))
+        calls.append(self._call(ROPE, node, scratch=self._angles[key].ctypes.data))
+        return calls
+
+    def _plan(self, node: GgmlTensor) -> AttentionPlan:
+        key = AttentionPlan.key_of(node)
+        if key not in self._plans:
+            own = self._own
+            self._plans[key] = AttentionPlan(node, own.kernels, own.attention_scratch, own.most_threads)
+        return self._plans[key]

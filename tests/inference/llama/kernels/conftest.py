@@ -1,0 +1,35 @@
+import platform
+
+import pytest
+
+from meshd.inference.llama_engine.kernels import build
+
+
+@pytest.fixture(scope="session")
+def builds():
+    """Every build that this processor can run, the best first."""
+    pytest.importorskip("llama_cpp")
+    from meshd.errors import EngineFailed
+    from meshd.inference.llama_engine.kernels.native import kernels_for
+    from meshd.inference.llama_engine.library import used_features
+
+    features = set(used_features())
+    if features.isdisjoint({"AVX2", "NEON"}):
+        pytest.skip("meshd has no kernels for this processor")
+    try:
+        return list(dict.fromkeys([kernels_for(features), kernels_for(features - {"AVX512", "DOTPROD"})]))
+    except EngineFailed as error:
+        pytest.fail(error.message)
+
+
+@pytest.fixture(scope="session")
+def scalar(builds, tmp_path_factory):
+    """The build that defines the arithmetic."""
+    import sys
+
+    from meshd.inference.llama_engine.kernels.native import Kernels
+
+    target = build.Target("neon" if platform.machine().lower() in ("aarch64", "arm64") else "avx2", sys.platform)
+    path = tmp_path_factory.mktemp("scalar") / target.path.name
+    build.compile_c(target, [build.SOURCES / name for name in build.SCALAR], path)
+    return Kernels("scalar", path)

@@ -1,0 +1,95 @@
+"""Every build of the kernels gives the bits of the scalar one, and a node uses none that does not."""
+
+import platform
+import shutil
+import struct
+import subprocess
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.kernels import build, native
+
+pytestmark = pytest.mark.gguf
+
+PROGRAM = [Path(__file__).with_name("print_fingerprints.c"), *(build.SOURCES / name for name in build.TUNED)]
+ROWS = range(1, 71)
+
+
+@pytest.fixture(scope="module")
+def defined(scalar):
+    """The fingerprints of `ROWS`."""
+    return [scalar.fingerprint(rows, 1) for rows in ROWS]
+
+
+def printed(*command):
+    return list(struct.unpack(f"{len(ROWS)}Q", subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+
+
+def test_the_known_results_are_those_of_the_definition(defined):
+    assert {rows: defined[rows - 1] for rows in native.KNOWN_FINGERPRINTS} == native.KNOWN_FINGERPRINTS
+    assert len(set(defined)) == len(ROWS)
+
+
+@pytest.mark.parametrize("threads", [1, 2, 3, 4])
+def test_this_processor_gives_the_defined_bits(builds, defined, threads):
+    for kernels in builds:
+        assert [kernels.fingerprint(rows, threads) for rows in ROWS] == defined, kernels.name
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("qemu-aarch64"), reason="needs qemu-aarch64 (Debian: qemu-user)")
+@pytest.mark.parametrize(("kernels", "processor"), [("neon", "cortex-a72"), ("neon-dot", "cortex-a76")])
+def test_a_raspberry_pi_gives_the_defined_bits(defined, tmp_path, kernels, processor):
+    build.compile_c(build.Target(kernels, "linux"), PROGRAM, tmp_path / "program", program=True)
+    assert printed("qemu-aarch64", "-cpu", processor, tmp_path / "program") == defined
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("gcc") or platform.machine() != "x86_64", reason="needs gcc on x86")
+def test_the_sanitisers_find_nothing_and_another_compiler_gives_the_same_bits(defined, tmp_path):
+    checks = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-Wall", "-Wextra", "-Wno-psabi"]
+    command = ["gcc", "-Og", "-march=native", *build.EXACT, *checks, *PROGRAM, "-lm", "-o", tmp_path / "program"]
+    subprocess.run(command, check=True)
+    assert printed("env", "ASAN_OPTIONS=detect_leaks=0", tmp_path / "program") == defined
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["linux", "win32", "darwin"])
+def test_the_same_source_gives_the_same_library(tmp_path, system):
+    """Else two devices that installed one version would count as different builds."""
+    target = build.Target("neon-dot", system)
+    sources = shutil.copytree(build.SOURCES, tmp_path / "elsewhere")
+    build.compile_c(target, [sources / name for name in build.TUNED], tmp_path / target.path.name)
+    assert (tmp_path / target.path.name).read_bytes() == target.path.read_bytes()
+
+
+def test_every_target_is_built():
+    assert [target for target in build.TARGETS if not build.is_current(target.path)] == []
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [(None, "is missing"), (b"of another source", "of another version"), (build.source_mark().encode(), "not load")],
+)
+def test_a_library_that_is_not_the_right_one_is_named(builds, tmp_path, monkeypatch, content, reason):
+    monkeypatch.setattr(build, "BUILT", tmp_path)
+    target = build.Target(builds[0].name, "linux")
+    if content is not None:
+        target.path.write_bytes(content)
+    with pytest.raises(EngineFailed, match=reason):
+        native._checked.__wrapped__(target)
+
+
+def test_kernels_that_compute_wrongly_are_not_used(builds, monkeypatch):
+    monkeypatch.setattr(native, "KNOWN_FINGERPRINTS", {1: 0})
+    with pytest.raises(EngineFailed, match="does not give the known results"):
+        native._checked.__wrapped__(build.Target(builds[0].name, "linux"))
+
+
+def test_an_old_processor_gets_none():
+    with pytest.raises(EngineFailed, match="AVX2"):
+        native.kernels_for({"SSE3", "AVX"})

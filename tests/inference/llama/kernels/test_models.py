@@ -1,0 +1,151 @@
+"""Whole models on meshd's kernels: near the library's logits, and with bits that depend on the tokens alone."""
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.extra.numpy import arrays
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.inference.llama_engine import __main__ as engine
+from meshd.inference.llama_engine import recorder
+from meshd.inference.llama_engine.kernels.attention import row_groups
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker.stage import Item
+from meshd.models.manifest import read_manifest
+from meshd.vocabulary import MB
+from tests.inference.llama.exactness import IDS, PROMPT, assert_stages_give
+from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits
+
+pytestmark = pytest.mark.gguf
+
+
+def whole(folder, kernels, threads=1):
+    layers = read_manifest(folder).spec.whole
+    return closing(LlamaStage(folder, layers, threads=threads, kv_bytes=64 * MB, kernels=kernels))
+
+
+def logits(stage, rows, prompt_len):
+    """Of `IDS`, in steps of so many ``rows``."""
+    state = stage.state(stage.layers)
+    steps = [(start, IDS[start : start + rows]) for start in range(0, len(IDS), rows)]
+    items = (Item(state, start, len(ids), len(ids), prompt_len, ids) for start, ids in steps)
+    return np.concatenate([stage.step(stage.layers, [item], logits=True)[0] for item in items])
+
+
+ARCHITECTURES = [
+    ("llama", {"factors": True, "tied": False}),
+    ("qwen2", {}),
+    ("qwen3", {}),
+    ("qwen3moe", {}),
+    ("smollm3", {"layers": 8}),
+    ("phi3", {"factors": True}),
+    ("glm4moe", {}),
+    ("cohere2", {"layers": 8}),
+    ("gpt-oss", {"tied": False}),
+    ("gemma2", {}),
+    ("gemma3", {"layers": 8}),
+    ("gemma4", {}),
+    ("qwen35", {}),
+    ("qwen35moe", {"layers": 8}),
+    ("qwen3next", {"tied": False}),
+]
+
+
+@pytest.mark.parametrize(("architecture", "more"), ARCHITECTURES)
+def test_the_logits_are_the_librarys_but_for_rounding(builds, tmp_path, architecture, more):
+    """With float weights, so that no input is rounded to a byte, which would hide small faults."""
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, kind="F32", **more)
+    expected = whole_logits(source, IDS.tolist(), prompt=PROMPT)
+    with whole(stored(source, tmp_path / "m"), builds[0]) as stage:
+        errors = np.abs(logits(stage, PROMPT, PROMPT) - expected).max(1) / expected.std()
+    assert errors.max() < 0.01
+
+
+@pytest.mark.parametrize(("architecture", "more"), [*ARCHITECTURES, ("llama", {"kind": "Q4_K_M"})])
+def test_a_row_has_the_same_bits_however_it_is_computed(builds, tmp_path, architecture, more):
+    source = tiny_gguf(tmp_path / "tiny.gguf", architecture, **more)
+    folder = stored(source, tmp_path / "m")
+    with whole(folder, builds[0]) as stage:
+        assert stage.inexact == []
+        truth = logits(stage, 1, prompt_len=0)
+        np.testing.assert_array_equal(logits(stage, len(IDS), prompt_len=len(IDS)), truth)
+        arith = stage.arith
+    with whole(folder, builds[-1], threads=3) as stage:
+        np.testing.assert_array_equal(logits(stage, 29, prompt_len=40), truth)
+        assert stage.arith == arith
+    assert_stages_give(truth, folder, kernels=builds[0])
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    place = tmp_path_factory.mktemp("llama")
+    return stored(tiny_gguf(place / "tiny.gguf"), place / "m")
+
+
+def test_a_graph_is_read_once_for_each_shape(builds, folder, monkeypatch):
+    with whole(folder, builds[0]) as stage:
+        state = stage.state(stage.layers)
+
+        def answers():
+            items = (Item(state, 0, rows, rows, 0, IDS[:rows]) for rows in (3, 5, 1, 4))
+            return [stage.step(stage.layers, [item], logits=True)[0].tobytes() for item in items]
+
+        answers()
+        first = answers()
+        monkeypatch.setattr(recorder, "RecordedGraph", None)
+        assert answers() == first
+
+
+def loaded(folder, **settings):
+    stage, facts = engine.load(WorkerConfig(str(folder), read_manifest(folder).spec.whole, **settings), lambda _: None)
+    stage.close()
+    return facts
+
+
+def test_an_engine_says_which_kernels_it_uses_and_why(builds, folder, tmp_path):
+    own = loaded(folder)
+    assert (own.kernels, own.warnings, own.deterministic) == (builds[0].name, (), True)
+
+    asked = loaded(folder, kernels="library")
+    assert asked.kernels == "library"
+    assert "--kernels library" in asked.warnings[0]
+    assert asked.arith != own.arith
+
+    other_type = loaded(stored(tiny_gguf(tmp_path / "other.gguf", kind="Q4_1"), tmp_path / "m"))
+    assert other_type.kernels == "library"
+    assert "most of this model's weights are Q4_1" in other_type.warnings[0]
+
+
+def test_the_library_computes_a_type_that_is_not_covered_and_the_node_says_so(builds, folder, monkeypatch):
+    from meshd.inference.llama_engine.kernels import packed
+
+    packable = packed._is_packable
+    monkeypatch.setattr(
+        packed, "_is_packable", lambda tensor, part: b"ffn_up" not in tensor.name and packable(tensor, part)
+    )
+    facts = loaded(folder)
+    assert facts.kernels == builds[0].name
+    assert "no kernel for this model's Q8_0" in facts.warnings[0]
+    with whole(folder, builds[0]) as stage:
+        assert stage.arith == facts.arith
+        truth = logits(stage, PROMPT, PROMPT)
+    assert_stages_give(truth, folder, kernels=builds[0])
+    monkeypatch.undo()
+    assert loaded(folder).arith != facts.arith
+
+
+@given(arrays(bool, st.tuples(st.integers(1, 6), st.integers(1, 9))))
+def test_each_row_gets_exactly_the_cells_that_its_mask_shows(visible):
+    cells = np.arange(visible.shape[1]) * 3
+    planned = [group.cells[begin:end].tolist() for group in row_groups(visible, cells) for begin, end in group.sees]
+    assert planned == [cells[row].tolist() for row in visible]
+
+
+def test_two_sessions_with_a_common_prefix_are_not_computed_together():
+    visible = np.array([[1, 1, 1, 0, 0], [1, 1, 1, 1, 0], [1, 1, 0, 0, 1]], bool)
+    assert [group.cells.tolist() for group in row_groups(visible, np.arange(5))] == [[0, 1, 2, 3], [0, 1, 4]]

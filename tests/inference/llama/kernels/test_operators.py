@@ -1,0 +1,122 @@
+"""The small operators against the library's, with parameters and values that the tiny models do not have."""
+
+import struct
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.cell_lists import HIDDEN, I32, LIST
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, CpuBackend, Graph, operator
+from meshd.inference.llama_engine.kernels import rope
+from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
+from tests.inference.llama.kernels.nodes import tensor
+
+pytestmark = pytest.mark.gguf
+
+RNG = np.random.default_rng(1)
+WIDE = np.concatenate([RNG.standard_normal(80) * 3, [0, -0.0, 1e-30, 25, -25, 70, -70, 200, -200, 1e9, -1e9]])
+PLAIN = rope.RopeParameters(0, 32, rope.HALVES, 0, 4096, 10000, 1, 0, 1, 32, 1, 0, 0, 0, 0, 0)
+
+
+def node_of(name, result, sources, params=b""):
+    node = tensor(result).with_sources(sources)
+    node.values = result
+    node.op = operator(name)
+    node.flags = COMPUTE
+    node.op_params[:] = struct.unpack("16i", params.ljust(64, b"\0"))
+    return node
+
+
+def ours(kernels, node):
+    translation = GraphCalls(SliceKernels(kernels, [], []))
+    calls = translation.calls(node)
+    translation.prepare()
+    return computed(calls, node)
+
+
+def computed(nodes, node):
+    node.values[:] = 0
+    with closing(CpuBackend(2)) as backend:
+        backend.compute(Graph(nodes))
+    return node.values.copy()
+
+
+def floats(*shape):
+    return RNG.standard_normal(shape, np.float32)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"mode": rope.NEIGHBOURS, "dimensions": 20, "offset": 6},
+        {"scale": 1 / 32, "extrapolation": 1, "magnitude": 0.9, "base": 150000},
+        {"scale": 1 / 32, "extrapolation": 1, "smooth_edges": 1},
+        {"mode": rope.SECTIONS, "time": 4, "height": 6, "width": 6},
+        {"mode": rope.INTERLEAVED_SECTIONS, "time": 6, "height": 5, "width": 5},
+    ],
+)
+def test_rotations(builds, changes):
+    rotation = PLAIN._replace(**changes)
+    positions = RNG.integers(500, size=5 * rotation.axes, dtype=np.int32)
+    sources = {0: tensor(floats(5, 3, 32)), 1: tensor(positions, I32), 2: tensor(np.linspace(1, 3, 16, dtype="f"))}
+    node = node_of("ROPE", floats(5, 3, 32), sources, struct.pack("5i6f5i", *rotation))
+    np.testing.assert_allclose(ours(builds[0], node), computed([node], node), atol=5e-4)
+
+
+@pytest.mark.parametrize("changes", [{"dimensions": 34}, {"offset": 2}, {"base": 0}, {"mode": rope.SECTIONS}])
+def test_a_rotation_beyond_its_row_or_without_a_meaning_gets_no_call(builds, changes):
+    sources = {0: tensor(floats(5, 3, 32)), 1: tensor(np.zeros(20, np.int32), I32)}
+    node = node_of("ROPE", floats(5, 3, 32), sources, struct.pack("5i6f5i", *PLAIN._replace(**changes)))
+    assert GraphCalls(SliceKernels(builds[0], [], [])).calls(node) is None
+
+
+@pytest.mark.parametrize(
+    ("number", "exact"),
+    [
+        (4, np.tanh),
+        (7, lambda x: (1 + np.tanh(x / 2)) / 2),
+        (8, lambda x: x * (1 + np.tanh(np.sqrt(2 / np.pi) * (x + 0.044715 * x**3))) / 2),
+        (10, lambda x: x * (1 + np.tanh(x / 2)) / 2),
+        (15, lambda x: np.logaddexp(0, x)),
+    ],
+    ids=["tanh", "sigmoid", "gelu", "silu", "softplus"],
+)
+def test_activations_hold_far_from_zero(builds, number, exact):
+    node = node_of("UNARY", floats(len(WIDE)), {0: tensor(WIDE.astype("f"))}, struct.pack("i", number))
+    np.testing.assert_allclose(ours(builds[0], node).ravel(), exact(WIDE), rtol=2e-6, atol=3e-7)
+
+
+def test_of_equal_experts_the_first_is_chosen(builds):
+    scores = np.array([1, 3, -2, 3, 1, 3], "f")
+    node = node_of("ARGSORT", np.zeros(6, np.int32), {0: tensor(scores)}, struct.pack("i", 1))
+    node.type = I32
+    assert ours(builds[0], node).ravel().tolist() == [1, 3, 5, 0, 4, 2]
+
+
+def attention(visible, cells, width=48):
+    rows = len(visible)
+    caches = {index: tensor(floats(2, 300, width).astype(np.float16), F16) for index in (1, 2)}
+    mask = tensor(np.where(visible, 0, HIDDEN).astype(np.uint16), F16)
+    sources = {0: tensor(floats(6, rows, width)), 3: mask, 4: tensor(floats(6)), LIST: tensor(cells, I32)} | caches
+    return node_of("FLASH_ATTN_EXT", floats(rows, 6, width), sources, struct.pack("3f", 0.2, 0, 30))
+
+
+@pytest.mark.parametrize("gaps", [False, True])
+def test_attention_under_any_mask(builds, scalar, gaps):
+    age = np.arange(200, 240)[:, None] - np.arange(250)
+    visible = (age >= 0) & (age < 150) & (RNG.random(age.shape) > 0.3 * gaps)
+    node = attention(visible, RNG.permutation(300)[:250].astype(np.int32))
+    defined = ours(scalar, node)
+    np.testing.assert_allclose(defined, computed([node], node), atol=2e-3)
+    for kernels in builds:
+        np.testing.assert_array_equal(ours(kernels, node), defined)
+
+
+def test_attention_reads_no_cell_beyond_the_cache(builds):
+    with pytest.raises(EngineFailed, match="cell that its cache does not have"):
+        ours(builds[0], attention(np.ones((2, 3), bool), np.array([0, 300, 1], np.int32)))
