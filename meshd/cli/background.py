@@ -22,7 +22,7 @@ from meshd.cli.common import api_key
 from meshd.client import Client, NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.identity import node_key
-from meshd.identity.state_folder import ADDRESS_FILE, LOG_BYTES, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
+from meshd.identity.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.models.store import ModelStore
 from meshd.system.python import module_command
 from meshd.system.work_limit import WorkLimit
@@ -120,7 +120,7 @@ def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
     if node is None:
         child.wait()
         raise LocalError(f"the node did not start: {last_error(state)}")
-    with naming_the_folder(state):
+    with suppress(OSError):  # on a full disk the node runs all the same, and counts as one with flags
         (state / _PLAIN_FILE).write_text("" if flags else node.pid, encoding="ascii")
     child.returncode = 0  # it outlives this process on purpose; Popen would warn of that
     if warning := logout_warning(platform.system(), os.environ):
@@ -174,8 +174,6 @@ def _spawn(state: Path, flags: Sequence[str]) -> subprocess.Popen[bytes]:
     path = state / LOG_FILE
     with naming_the_folder(state):
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if path.exists() and path.stat().st_size > LOG_BYTES:
-            path.replace(path.with_suffix(".log.1"))
         log = path.open("ab")
     command = module_command("meshd", "start", "--log-time", "--state-dir", state.absolute(), *flags)
     with log:

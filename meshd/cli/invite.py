@@ -266,6 +266,7 @@ def _peer_names(room: Client, mesh_id: str) -> list[str]:
 def _take_key(link: JoinLink, state: Path) -> str:
     """Spend the invite, store the key and the room's addresses, and return the mesh id."""
     from meshd.gossip.seeds import write_peers
+    from meshd.node.leaving import forget_conversations
 
     path = background.settings(state, ["--insecure-lan"]).mesh_key_path  # the flag stands in for the coming key
     ring = mesh_key.load(path) if path.exists() else None
@@ -282,6 +283,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
         if ring is not None:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
             mesh_key.save(former, ring)
+            forget_conversations(state)
             typer.echo(f"this device leaves its former room, whose key is now in {former}", err=True)
         mesh_key.save(path, KeyRing((key,)))
     write_peers(state / "peers", seeds)

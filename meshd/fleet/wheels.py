@@ -22,6 +22,7 @@ from meshd.fleet.device import pip
 from meshd.install.bootstrap import InstallFailed, download_pip
 from meshd.install.shell import run
 from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 _BESIDE = ("pyproject.toml", "README.md", "LICENSE")  # what a build needs beside the package
@@ -146,9 +147,9 @@ def _cached(source: Path, place: Path, cache: Path, *, keep: bool) -> Path:
         return found
     built = build(source, place)
     if keep:
-        for older in cache.glob("meshd-*"):
-            shutil.rmtree(older)
-        kept.mkdir(parents=True)
+        for older in cache.glob(f"meshd-{'[0-9a-f]' * 12}"):
+            delete_own(cache, [*older.glob("meshd-*.whl"), older])
+        kept.mkdir(parents=True, exist_ok=True)
         shutil.copy(built, kept)
     return built
 

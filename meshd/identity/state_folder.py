@@ -17,6 +17,7 @@ from types import TracebackType
 
 from meshd import system
 from meshd.errors import StateError
+from meshd.system.full_disk import is_full, overwrite
 
 LOCK_FILE = "lock"
 ADDRESS_FILE = "address"  # "PID EPOCH HOST:PORT": where the latest daemon listened for HTTP
@@ -32,9 +33,10 @@ def naming_the_folder(folder: Path) -> Iterator[None]:
         yield
     except OSError as error:
         reason = error.strerror or str(error)
-        raise StateError(
-            f"state folder {folder} cannot be used ({reason}); choose another with --state-dir", param="--state-dir"
-        ) from error
+        cure = "choose another with --state-dir"
+        if is_full(error):
+            cure = f"`meshd rm NAME` frees room, or {cure}"
+        raise StateError(f"state folder {folder} cannot be used ({reason}); {cure}", param="--state-dir") from error
 
 
 def require_writable(folder: Path) -> None:
@@ -95,8 +97,7 @@ class StateFolder:
                 "stop it or choose another folder with --state-dir",
                 param="--state-dir",
             )
-        os.ftruncate(fd, 0)
-        os.write(fd, f"{os.getpid()}\n".encode())
+        os.ftruncate(fd, os.write(fd, f"{os.getpid()}\n".encode()))  # truncating first would give up the file's block
 
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
@@ -106,9 +107,14 @@ class StateFolder:
             self._lock_fd = None
 
     def write(self, name: str, data: bytes) -> None:
-        """Replace a file of the folder. Raises StateError."""
+        """Replace a small file that a start needs, even on a full disk. Raises StateError."""
         with naming_the_folder(self.path):
-            write_whole(self.path / name, data)
+            try:
+                write_whole(self.path / name, data)
+            except OSError as error:
+                if not (is_full(error) and (self.path / name).exists()):
+                    raise
+                overwrite(self.path / name, data)
 
     def read(self, name: str) -> bytes | None:
         """A file of the folder, None if there is none. Raises StateError."""

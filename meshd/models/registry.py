@@ -62,6 +62,7 @@ class Registry:
         except OSError as error:
             if not (even_if_full and is_full(error)):
                 raise
+            self._path.touch()
             overwrite(self._path, data)
         finally:
             self.draft.unlink(missing_ok=True)

@@ -25,5 +25,11 @@ def forget_room(state: Path, key: Path) -> None:
     with naming_the_folder(state):
         for path in (key, *(state / name for name in ("read.key", "peers", INVITES, ROOM_MODELS, consent.FILE))):
             path.unlink(missing_ok=True)
-        disk.erase(state / disk.FOLDER)
         overlay.drop_build(state)
+    forget_conversations(state)
+
+
+def forget_conversations(state: Path) -> None:
+    """Erase the disk cache, which has what the room's people wrote. Raises StateError."""
+    with naming_the_folder(state):
+        disk.erase(state / disk.FOLDER)

@@ -72,7 +72,8 @@ class ModelSearch:
             if member.state is NodeStatus.ALIVE and not member.advert.draining and member.admission != BARRED
         ]
         models = [{**_described(hit), **needs(hit.size_mb, holds_mb)} for hit in hits]
-        return json_response({"models": models, "room_mb": sum(holds_mb), "warning": warning})
+        downloads = [each.document() for each in await trio.to_thread.run_sync(self._store.downloads.all)]
+        return json_response({"models": models, "room_mb": sum(holds_mb), "warning": warning, "downloads": downloads})
 
     def _nearby(self, words: Sequence[str]) -> list[search.SearchHit]:
         gguf = {name for name, kind in ENGINES.items() if kind.installed} != {"torch"}

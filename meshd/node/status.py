@@ -34,7 +34,9 @@ from meshd.inference.pictures import Vision
 from meshd.inference.supervisor import StageState
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.models.store import ModelStore
 from meshd.node.clones import CloneWatch
+from meshd.node.disk_watch import DiskWatch
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
 from meshd.routing.planner import Planner
@@ -107,6 +109,7 @@ class ThisNode:
         self.leaving = False  # its run ends, for good or for a restart
         self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
         self._clones = CloneWatch(log)
+        self._disk_watch = DiskWatch(ModelStore(config.store), config.state)
         self._unadvertised: list[str] = []
         self._announcer = Announcer(log, network.reached_at)
         log.label = self._label
@@ -119,6 +122,7 @@ class ThisNode:
         self._announcer.listening(alone=self._network.ring is None and not self._config.insecure_lan)
         nursery.start_soon(HealthSampler(self._network.gossip.set_health, partial(self._on_health, app)).run)
         nursery.start_soon(self._look_for_others)
+        nursery.start_soon(self._disk_watch.run)
         self._advertise()
 
     def summary(self) -> str:
@@ -189,6 +193,7 @@ class ThisNode:
                 *(warning for each in hosts for warning in _context_warnings(each)),
                 *self._supply.warnings,
                 *self._disk.warnings,
+                *self._disk_watch.warnings,
                 *self._yielding.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,

@@ -29,8 +29,7 @@ def overwrite(path: Path, data: bytes) -> None:
 
     That is not atomic. So the content must fit one sector, or its reader must notice damage.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600)
-    with os.fdopen(descriptor, "r+b") as file:
+    with path.open("r+b") as file:
         file.write(data)
         file.truncate()
-        os.fsync(descriptor)
+        os.fsync(file.fileno())

@@ -22,7 +22,13 @@ from meshd import system
 from meshd.errors import StateError
 from meshd.identity.state_folder import StateFolder, holder_of
 
-MODULES: Final = ("errors", "identity.state_folder", "install.services.watchdog", "install.services.keepalive")
+MODULES: Final = (
+    "errors",
+    "system.full_disk",
+    "identity.state_folder",
+    "install.services.watchdog",
+    "install.services.keepalive",
+)
 ANY_VERSION: Final = r"meshd\.(install\.services|autostart)\.keepalive"  # this module's names, as a pattern
 WATCHDOG_S: Final = 30
 STOP_S: Final = 45  # longer than the daemon's drain, short enough to wait for

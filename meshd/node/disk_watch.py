@@ -1,0 +1,37 @@
+"""Watches the node's disks, so that ``/status`` and ``meshd doctor`` name a full one, and the downloads that nobody finishes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.errors import MeshdError
+from meshd.models.downloads import describe
+from meshd.models.store import ModelStore
+from meshd.system.full_disk import has_no_room
+
+LOOK_S: Final = 2.0
+
+
+class DiskWatch:
+    """``warnings`` are those of the latest look."""
+
+    def __init__(self, store: ModelStore, state: Path) -> None:
+        self._store = store
+        self._state = state
+        self._reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
+        self.warnings: list[str] = []
+
+    async def run(self) -> None:
+        while True:
+            with suppress(MeshdError):  # whoever needs the store reports that it fails
+                self.warnings = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True, limiter=self._reader)
+            await trio.sleep(LOOK_S)
+
+    def _look(self) -> list[str]:
+        full = [folder for folder in (self._store.root, self._state) if has_no_room(folder)]
+        found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
+        return found + [describe(each.document()) for each in self._store.downloads.all() if not each.running]
