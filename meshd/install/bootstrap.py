@@ -23,10 +23,11 @@ import subprocess
 import sys
 import sysconfig
 import textwrap
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final
 from urllib.parse import unquote, urljoin, urlsplit
 
 if TYPE_CHECKING:
@@ -106,18 +107,29 @@ def pip(
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
     ) as process:
-        while process.returncode is None:
-            try:
-                output = process.communicate(timeout=PROGRESS_S)[0].decode(errors="replace")
-            except subprocess.TimeoutExpired as running:
-                if (passed_s := time.monotonic() - began) > PIP_S:
-                    process.kill()
-                    raise InstallFailed(f"{failure}: pip has not ended after {PIP_S / 3600:g} hours") from None
-                if progress:
-                    note(f"  {passed_s:.0f} s: {pip_step((running.output or b'').decode(errors='replace'))}")
+        # On Windows `communicate` gives nothing before the end.
+        pieces: list[bytes] = []
+        reader = threading.Thread(target=_collect, args=(process.stdout, pieces), daemon=True)
+        reader.start()
+        reader.join(PROGRESS_S)
+        while reader.is_alive():
+            passed_s = time.monotonic() - began
+            if passed_s > PIP_S:
+                process.kill()
+                raise InstallFailed(f"{failure}: pip has not ended after {PIP_S / 3600:g} hours")
+            if progress:
+                note(f"  {passed_s:.0f} s: {pip_step(b''.join(pieces).decode(errors='replace'))}")
+            reader.join(PROGRESS_S)
+    output = b"".join(pieces).decode(errors="replace")
     if process.returncode:
         raise InstallFailed(f"{failure}: {pip_problem(output)}")
     return output
+
+
+def _collect(pipe: IO[bytes], pieces: list[bytes]) -> None:
+    with contextlib.suppress(OSError, ValueError):  # it was closed, because the command was interrupted
+        while piece := os.read(pipe.fileno(), 1 << 16):
+            pieces.append(piece)
 
 
 def _as_32_bit() -> list[str]:
@@ -703,7 +715,7 @@ def main(argv: Sequence[str]) -> int:
     except InstallFailed as error:
         note(f"meshd: {error}")
     except OSError as error:
-        note(f"meshd: {error}; XDG_DATA_HOME and XDG_BIN_HOME choose other folders")
+        note(f"meshd: {error}; {'LOCALAPPDATA' if _WINDOWS else 'XDG_DATA_HOME'} and XDG_BIN_HOME choose other folders")
     except KeyboardInterrupt:
         return 130
     return 1

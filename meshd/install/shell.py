@@ -66,7 +66,10 @@ def run(
         )
     except FileNotFoundError:
         return Done(127, f"{words[0]}: not found")
-    except subprocess.TimeoutExpired:
+    except (subprocess.TimeoutExpired, PermissionError) as error:
+        # A sudo that is late, as when it cannot look up the device's name, is root's and cannot be killed.
+        if isinstance(error, PermissionError) and not isinstance(error.__context__, subprocess.TimeoutExpired):
+            raise
         return Done(124, f"{words[0]}: timed out after {timeout_s:g} s")
     return Done(ended.returncode, ended.stdout)
 

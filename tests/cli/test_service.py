@@ -241,3 +241,14 @@ def test_a_system_unit_may_write_to_the_folder_of_its_models(system_unit, tmp_pa
     assert f'ReadWritePaths="-{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
     assert f'RequiresMountsFor="{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
     assert unit.warning() == ""
+
+
+def test_a_sudo_that_is_late_and_cannot_be_killed_has_timed_out(monkeypatch):
+    kill = subprocess.Popen.kill
+
+    def refused(process):
+        kill(process)
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(subprocess.Popen, "kill", refused)
+    assert shell.run(["sleep", "60"], timeout_s=0.01).code == 124
