@@ -1,0 +1,132 @@
+"""A room of devices on a network of its own. This machine's node invites them, and holds all but two layers."""
+
+import contextlib
+import functools
+import hashlib
+import json
+import shutil
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from meshd.cli.chaos import netlab
+from meshd.cli.common import api_key
+from meshd.client import Client
+from tests import rooms
+from tests.lanes import package_index
+from tests.lanes.cache import cached, run
+from tests.lanes.devices import PATIENCE_S, Device
+
+MODEL = "smollm2-135m"
+PROMPT = "Once upon a time, in a small village by the sea,"
+TOKENS = 48
+# The inviting node's layers, and those of every other device.
+DEVICES_FIRST = ("2..30", "0..2")
+DEVICES_LAST = ("0..28", "28..30")
+# Without a prefix cache no answer rests on what another device has computed.
+SETTINGS = {"model": MODEL, "threads": 1, "yield": False, "prefix_cache_mb": 0, "capacity_mb": 1000}
+
+
+@cached
+def _store(folder, model):
+    run(sys.executable, "-m", "meshd", "pull", model, "--state-dir", folder)
+
+
+class _Files(SimpleHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+
+class Room:
+    def __init__(self, inviter, devices, split):
+        self.inviter = inviter
+        self.devices = devices
+        self._devices_first = split == DEVICES_FIRST
+
+    def client(self, at=None):
+        return Client((at or self.inviter).url, key=api_key(self.inviter.state), timeout_s=PATIENCE_S)
+
+    def peer(self, device, at=None):
+        """Return what a node knows of a device; {} if nothing."""
+        with self.client(at) as client:
+            peers = rooms.tried(lambda: client.get("/mesh/peers")) or {"self": None, "peers": []}
+        return next((peer for peer in (peers["self"], *peers["peers"]) if peer and peer["name"] == device.name), {})
+
+    def proven(self, device, at=None):
+        """Wait until a device serves layers that it has proven to a node, and return what that knows of it."""
+
+        def serving():
+            time.sleep(0.5)  # an emulated node would do little else than answer
+            peer = self.peer(device, at)
+            return peer if peer.get("state") == "alive" and peer["layers"] and peer["admitted"] else None
+
+        return rooms.until(serving, f"{device.name} is proven; see {device.state}/meshd.log", PATIENCE_S)
+
+    def join(self, *switches):
+        """Let all devices follow an invite."""
+        invites = [json.loads(self.inviter.meshd("invite", "--json")) for _ in self.devices]
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda device, invite: device.join(invite, *switches), self.devices, invites))
+
+    def route(self, device):
+        names = [device.name, self.inviter.name]
+        return names if self._devices_first else names[::-1]
+
+    def answer(self, device, at=None, strike=None):
+        """Ask a node for an answer that a device computes its layers of. ``strike`` is called after a few tokens."""
+        for each in (self.inviter, device):
+            self.proven(each, at)
+        with self.client(at) as client:
+            how = {"strike": strike and (lambda _: strike()), "hops": (0,), "after": 4}
+            return rooms.streamed(
+                client, prompt=PROMPT, max_tokens=TOKENS, route=self.route(device), drafts=False, **how
+            )
+
+
+@contextlib.contextmanager
+def room_of(devices, folder, split=DEVICES_LAST):
+    """Yield the room while its devices are switched on and have not joined. This thread is on its network meanwhile."""
+    if reason := netlab.lacking():
+        pytest.fail(reason)
+    store = _store(MODEL) / "models"
+    inviter = Device("inviter")
+    with contextlib.ExitStack() as stack:
+        lab = stack.enter_context(netlab.NetLab(1 + len(devices)))
+        stack.enter_context(lab.inside(0))
+        url = stack.enter_context(_serving(folder / "web", lab.address(0)))
+        for host, device in enumerate([inviter, *devices]):
+            device.place(lab, host, folder / device.name)
+            device.configure(**SETTINGS, layers=split[device is not inviter])
+            _supply(device, folder / "web", url)
+            stack.callback(device.power_off)
+            device.power_on()
+        shutil.copytree(store, inviter.state / "models")
+        inviter.meshd("key", "new")
+        inviter.meshd("restart")
+        room = Room(inviter, devices, split)
+        room.proven(inviter)
+        yield room
+
+
+def _supply(device, web, url):
+    package_index.publish(web / "simple", device.wheels)
+    device.use_index(f"{url}/simple")
+    if device.archive:
+        (web / f"{device.name}.tar.gz").symlink_to(device.archive)
+        sha256 = hashlib.sha256(device.archive.read_bytes()).hexdigest()
+        device.configure(llama_archive=f"{url}/{device.name}.tar.gz#sha256={sha256}")
+
+
+@contextlib.contextmanager
+def _serving(folder, address):
+    folder.mkdir()
+    with ThreadingHTTPServer((address, 0), functools.partial(_Files, directory=folder)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://{address}:{server.server_port}"
+        finally:
+            server.shutdown()

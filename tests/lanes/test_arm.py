@@ -1,0 +1,27 @@
+"""A Raspberry Pi 4 and a Pi 5 that have nothing but Python follow an invite."""
+
+import pytest
+
+from tests.lanes import checks
+from tests.lanes.pi import Pi
+from tests.lanes.room import room_of
+
+
+@pytest.fixture(scope="module")
+def room(tmp_path_factory):
+    with room_of([Pi(4), Pi(5)], tmp_path_factory.mktemp("lane")) as room:
+        room.join()
+        yield room
+
+
+@pytest.fixture(params=[0, 1], ids=["pi4", "pi5"])
+def pi(request, room):
+    return room.devices[request.param]
+
+
+def test_its_layers_are_proven_and_answer(room, pi):
+    checks.answers(room, pi)
+
+
+def test_it_stops_and_starts_again(room, pi):
+    checks.stops_and_starts_again(room, pi)
