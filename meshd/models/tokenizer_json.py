@@ -67,10 +67,10 @@ def library_vocabulary(folder: Path) -> dict[str, Any] | None:
 
 def tokenizer_fault(folder: Path) -> str | None:
     """Why the folder's tokenizer cannot be used; None for a good one."""
-    from tokenizers import Tokenizer  # noqa: PLC0415  not for the daemon
+    from meshd.models.bpe import load_tokenizer  # noqa: PLC0415  not for the daemon
 
     try:
-        Tokenizer.from_str(tokenizer_json(folder))
+        load_tokenizer(tokenizer_json(folder).encode())
     except ModelRefused as error:
         return error.message
     except Exception as error:  # noqa: BLE001  the library raises bare Exception for anything it cannot read

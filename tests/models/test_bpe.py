@@ -5,7 +5,7 @@ import json
 import pytest
 from tokenizers import Tokenizer
 
-from meshd.inference.text.worker.bpe import load_tokenizer
+from meshd.models.bpe import load_tokenizer
 from tests.inference.tokenizers_on_disk import byte_level, spaced
 
 
