@@ -3,8 +3,8 @@
 Owns the serving engine and at most one standby. ``generation`` counts starts, so a verdict or step for an earlier engine never
 applies to the current one. The elector decides what to load and when, and gets the results through `StageObserver`.
 
-The node survives a crash, and its layers are reloaded. A stuck worker still answers pings, so two minutes in one computation also
-count as a crash (a chunk should take half a second, `scheduler.STALL_MS`). Reloads back off exponentially from 0.5 s to 30 s. A
+The node survives a crash, and its layers are reloaded. A stuck worker still answers pings, so two minutes in one computation
+without progress also count as a crash (`link.Vitals.advance`). Reloads back off exponentially from 0.5 s to 30 s. A
 minute of uptime resets the backoff.
 """
 

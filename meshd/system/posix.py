@@ -25,6 +25,7 @@ __all__ = [
     "STOP_SIGNALS",
     "ask_to_stop",
     "descendants",
+    "discard_pages",
     "execute",
     "flush",
     "is_admin",
@@ -265,6 +266,17 @@ def trim_heap() -> None:
 
     with contextlib.suppress(AttributeError):  # other C libraries neither have nor need this call
         ctypes.pythonapi.malloc_trim(0)
+
+
+def discard_pages(address: int, size: int) -> None:
+    """Return the whole pages of this memory to the system. They stay usable, and their contents are lost."""
+    import ctypes  # noqa: PLC0415  # as above
+    import mmap  # noqa: PLC0415  # the same
+
+    start = address + -address % mmap.PAGESIZE
+    length = (address + size - start) // mmap.PAGESIZE * mmap.PAGESIZE
+    if length > 0:
+        ctypes.pythonapi.madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
 
 
 def limit_memory(size: int) -> None:

@@ -29,6 +29,7 @@ __all__ = [
     "STOP_SIGNALS",
     "ask_to_stop",
     "descendants",
+    "discard_pages",
     "execute",
     "flush",
     "is_admin",
@@ -295,6 +296,10 @@ def lower_session_priority(nice: int) -> None:
 
 def trim_heap() -> None:
     """Windows returns freed memory by itself."""
+
+
+def discard_pages(address: int, size: int) -> None:
+    """Windows moves pages that nobody touches out of memory by itself."""
 
 
 def limit_memory(size: int) -> None:

@@ -4,6 +4,7 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage  # after the check for the extra
 from meshd.vocabulary import MB
 from tests.admission.smollm2_probe import every_choice, expectation, probe
@@ -22,7 +23,9 @@ def folder(tmp_path_factory):
 def test_it_passes_every_probe_and_a_stage_without_one_layer_does_not(folder, monkeypatch):
     monkeypatch.setattr("meshd.device.cores", lambda: 1)
     expected, spec = expectation(folder, folder)
-    stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=64 * MB)
+    stage = LlamaStage(
+        folder, spec.whole, threads=1, kv_bytes=64 * MB, kernels=choose_kernels(folder, "auto", "").kernels
+    )
     judgements = every_choice(StageEngine(stage, spec, spec.whole), expected)
     assert (len(judgements), {each.reason for each in judgements}) == (495, {""})
     assert max(each.error for each in judgements) < expected.gate(spec.whole) / 1.5 < 0.08

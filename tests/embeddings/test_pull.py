@@ -159,6 +159,15 @@ def test_a_classifier_of_several_labels_is_no_reranker(tmp_path):
         pulled(tiny.bert_folder(tmp_path / "tiny", 3), tmp_path)
 
 
+def test_a_pass_reports_its_progress(folder, tmp_path):
+    model, told = pulled(folder, tmp_path), []
+    embedder = LlamaEmbedder(model.path, model.embedder, threads=1)
+    embedder.on_progress = lambda: told.append(1)
+    embedder.pool(probe_inputs(bytes(40), 1), probing=False)
+    embedder.close()
+    assert len(told) > 10
+
+
 def test_a_probe_passes_the_model_and_refuses_other_weights(folder, tmp_path):
     model, rng = pulled(folder, tmp_path), Random(0)
     cases = recorded_model(record(model.path), model.spec).cases(model.spec.whole, "F16", rng)

@@ -102,6 +102,7 @@ class LlamaEmbedder:
         self._in_pieces = name not in ENCODERS and own.get("attention.causal", True) and spec.pooling == "last"
         self._most_packed = _MOST_PACKED if name in ENCODERS and self._bias is None else 1
         self._context: _Context | None = None
+        self.on_progress: Callable[[], None] = lambda: None
 
     def loaded(self) -> messages.Loaded:
         """Try one input, and report what is loaded."""
@@ -184,7 +185,13 @@ class LlamaEmbedder:
             size += -size % _MOST_PACKED  # the library aborts unless its sequences divide the size
             at_once = _USUAL_TOKENS if self._in_pieces else size
             self._context = _Context(self._model, size, at_once, self._most_packed, bias=self._bias)
+            self._context.after_each_node(self._advance)
         return self._context
+
+    def _advance(self, _data: int) -> bool:
+        """An abort callback that only reports progress: a long text's one pass may take minutes."""
+        self.on_progress()
+        return False
 
     def _close_context(self) -> None:
         if self._context is not None:
@@ -221,6 +228,11 @@ class _Context:
             raise MemoryError(f"no room for an input of {tokens} tokens")
         self._memory = lib.llama_get_memory(self._handle)  # an encoder has none
         self._batch = lib.llama_batch_ext_init(self._handle)
+
+    def after_each_node(self, abort: Callable[[int], bool]) -> None:
+        """Set the abort callback of the processor's backend."""
+        self._abort = lib.ggml_abort_callback(abort)  # the library holds only its address
+        lib.llama_set_abort_callback(self._handle, self._abort, None)
 
     def run(self, texts: Sequence[Sequence[int]], rows: Array | None, threads: int, width: int) -> list[Array]:
         """The last layer's rows of each text, valid until the next call. A text that is read in pieces gets those of the last.

@@ -22,6 +22,7 @@ from typing import Any, Final
 import gguf
 import numpy as np
 
+from meshd import system
 from meshd.errors import EngineFailed, ModelRefused
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import gpu_named, load_backends
@@ -243,6 +244,9 @@ class Context:
         self._handle = lib.llama_init_from_model(model.handle, options)
         if not self._handle:
             raise MemoryError(f"no room for the keys and values of {cells} tokens")
+        if runner and (logits := ctypes.cast(lib.llama_get_logits(self._handle), _ADDRESS).value):
+            # The library has filled a row for each session with zeros, and the runner reads none of them.
+            system.discard_pages(logits, 4 * model.vocabulary * sessions)
         self._memory = lib.llama_get_memory(self._handle)
         self._batch = lib.llama_batch_ext_init(self._handle)
         self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""  # of every saved state

@@ -24,7 +24,8 @@ def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaS
 
 
 def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
-    """Yield stages for all layers as they are served on a CPU, one after the other."""
+    """Yield stages for all layers, one after the other, with the library's kernels: every version can take those, and meshd's
+    own are as accurate."""
     return _few_layers(folder, spec, 0, precise=False)
 
 

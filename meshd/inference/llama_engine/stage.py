@@ -200,6 +200,7 @@ class LlamaStage:
     Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
+    on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
 
     def __init__(
         self,
@@ -516,8 +517,12 @@ class LlamaStage:
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
         rotary, joined = _rotary(items), joined_at(items[0].spans, items[0].start) is not None
         tokens = _tokens(items) if self._uncut and not how.get("head_only") else ()
-        with self._products.lock, self._backend.abortable(items[0].unwanted if len(items) == 1 else None):
-            answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
+        answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
+        after_node = items[0].unwanted if len(items) == 1 else None
+        if after_node is None and len(rows) > MOST_ROWS:  # a picture's one pass may take minutes
+            after_node = self._advance
+        self.on_progress()
+        with self._products.lock, self._backend.abortable(after_node):
             matmul = self._products.plan(len(rows)) if answers else None
             for segment in self._segments_of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
@@ -534,6 +539,11 @@ class LlamaStage:
                     **how,
                 )
         return rows
+
+    def _advance(self) -> bool:
+        """An abort callback that only reports progress."""
+        self.on_progress()
+        return False
 
     # --- worker.copies.CopyingStage -----------------------------------------------------------------------------------
 

@@ -155,7 +155,7 @@ def for_daemon(error: Exception) -> MeshdError:
 
 # --- health -----------------------------------------------------------------------------------------------------------
 # The computing thread writes these, and the heartbeat thread reads them. The values are immutable, so no lock is needed.
-# ``tick`` counts loop turns, idle ones too. With ``busy_ms`` it distinguishes a long computation from a stuck one.
+# ``tick`` counts loop turns, idle ones too, and the progress within one. So it tells a long computation from a stuck one.
 
 
 class Vitals:
@@ -183,6 +183,10 @@ class Vitals:
     def begin(self) -> None:
         """A computation starts."""
         self._busy_since = self._clock()
+
+    def advance(self) -> None:
+        """The computation has got on."""
+        self.tick += 1
 
     def finish(self) -> None:
         """The computation is over."""

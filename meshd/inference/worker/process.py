@@ -24,7 +24,7 @@ from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sessions import most_tokens
-from meshd.inference.worker.stage import Stage
+from meshd.inference.worker.stage import ProgressReporter, Stage
 from meshd.inference.worker.threads import ThreadGovernor
 
 Progress = Callable[[float], None]
@@ -102,6 +102,8 @@ def _loop(
     stage: Stage | Embedder, loaded: messages.Loaded, link: WorkerLink, config: messages.WorkerConfig, vitals: Vitals
 ) -> tuple[Loop | PoolingLoop, int]:
     """The loop for what was loaded, and the tokens that its budget holds."""
+    if isinstance(stage, ProgressReporter):
+        stage.on_progress = vitals.advance
     if isinstance(stage, Embedder):
         return PoolingLoop(stage, link, vitals), stage.hold(config.kv_budget_bytes)
     from meshd.inference.worker import rows, sampling  # noqa: PLC0415  # they bring numpy, which is slow to import

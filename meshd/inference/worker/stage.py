@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from meshd.inference.engine import Choice, Run
 from meshd.inference.pictures import Spans
@@ -144,6 +144,13 @@ class PairingStage(Protocol):
     def pair(self, message: Message) -> Message | None:
         """The reply to a call of `messages.PAIRING_KINDS`."""
         ...
+
+
+@runtime_checkable
+class ProgressReporter(Protocol):
+    """A stage or an embedder that calls ``on_progress`` within a long computation, which then does not count as a hang."""
+
+    on_progress: Callable[[], None]
 
 
 class Drafter(Protocol):
