@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
@@ -27,8 +28,18 @@ def has_no_room(folder: Path) -> bool:
 def overwrite(path: Path, data: bytes) -> None:
     """Write over a file where it lies, which needs no free block if it does not grow. Raises OSError.
 
-    That is not atomic. So the content must fit one sector, or its reader must notice damage.
+    A failure puts the old content back, but a power cut does not. So it must fit one sector, or its reader must notice damage.
     """
+    before = path.read_bytes()
+    try:
+        _write_over(path, data)
+    except OSError:
+        with contextlib.suppress(OSError):
+            _write_over(path, before)
+        raise
+
+
+def _write_over(path: Path, data: bytes) -> None:
     with path.open("r+b") as file:
         file.write(data)
         file.truncate()
