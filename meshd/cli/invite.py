@@ -37,6 +37,7 @@ from meshd.upgrade import consent
 from meshd.vocabulary import Endpoint
 
 ANSWER_S: Final = 15.0
+PACK_S: Final = 600.0  # a node packs its own build for its first invite, which takes a slow device a minute
 MEET_S: Final = 30.0
 DOING_S: Final = 5.0
 _JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
@@ -67,6 +68,7 @@ def invite(
         if revoke:
             _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
             return
+    with Client(urls, key=api_key(folder), timeout_s=PACK_S) as room:
         made = _post(room, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
     if made["notice"]:
         typer.echo(made["notice"], err=True)
