@@ -55,6 +55,11 @@ class ContextLengthExceeded(CallerError):
         " add a device, or raise --capacity-mb or --kv-reserve"
     )
 
+    def json(self) -> dict[str, Any]:
+        """Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code."""
+        known_words = "the prompt is too long and exceeds the available context size"
+        return super().json() | {"message": f"{known_words}: {self.message}"}
+
 
 class GrammarFailed(CallerError):
     """A schema or grammar that is invalid, unsupported or too complex."""

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.api.rig import SPEC, TWO, Rig, client
 from tests.fakes.chain import FakeChain
 
@@ -27,3 +29,18 @@ def test_a_node_without_the_model_announces_what_its_holders_advertise():
     ]
     with client(Rig(spec=None, text=None, directory=TWO.replace(members))) as http:
         assert http.get("/v1/models").json()["data"][0]["context_length"] == 300
+
+
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("size", [200, 5000])
+@pytest.mark.parametrize(
+    "path", ["/chain", "/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/generate"]
+)
+def test_a_full_context_is_told_in_words_that_agents_know(path, size, stream):
+    text = "x" * size
+    field = "input" if path == "/v1/responses" else "prompt"
+    asked = {"messages": [{"role": "user", "content": text}]} if "chat" in path or "messages" in path else {field: text}
+    with client(Rig()) as http:
+        refused = http.post(path, json=asked | {"stream": stream})
+    assert refused.status_code == 400
+    assert refused.text.count("prompt is too long") == refused.text.count("exceeds the available context size") == 1
