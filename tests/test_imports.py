@@ -43,7 +43,7 @@ PURE = [
         "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
         " text.worker.conversation"
         " text.text text.detokenize text.tool_formats text.tool_parser text.grammar"
-        " text.scanner text.tool_arguments worker.framing llama_engine.tensor_parallel.balance",
+        " text.scanner text.thoughts text.tool_arguments worker.framing llama_engine.tensor_parallel.balance",
     }.items()
     for module in names.split()
 ]

@@ -1,7 +1,8 @@
 """A running answer (incremental detokenization, stop strings) and its final report.
 
-Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it.
-Held-back text (a partial character or a possible stop string) comes with a later piece. Errors of the chain propagate.
+Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it,
+unless the model is still thinking. Held-back text (a partial character or a possible stop string) comes with a later piece.
+Errors of the chain propagate.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Any
 
 import trio
@@ -17,6 +19,7 @@ from msgspec import Struct
 from meshd.api.answer_form import AnswerForm
 from meshd.api.journal import AnswerOrigin, Recorder, finished_events
 from meshd.api.message import Headers
+from meshd.api.thinking_budget import generate_within
 from meshd.chain.request import (
     Chain,
     Events,
@@ -63,7 +66,7 @@ class AnswerStream:
         self._events = events
         self._text = text
         self._each = bool(form.stops) or request.sampling.logprobs is not None
-        self._detokenizer = Detokenizer(form.stops)
+        self._detokenizer = Detokenizer(form.stops, form.thoughts)
         self._begun = trio.current_time()
         self._first_at: float | None = None
         self._first_piece: TextDelta | None = None
@@ -177,13 +180,14 @@ async def answering(
 ) -> AsyncIterator[AnswerStream]:
     """Run a request, yielding once it has tokens or has ended. Leaving the context cancels it on all nodes."""
     origin = AnswerOrigin(request.sampling.seed, int(time.time()))
+    generate = chain.generate if form.budget is None else partial(generate_within, form.budget, chain, text)
     async with AsyncExitStack() as stack:
         if request.over:  # no hop is needed, but the client may still lack the text that was held back
             events = finished_events(request)
         elif recorder is None:
-            events = await stack.enter_async_context(chain.generate(request))
+            events = await stack.enter_async_context(generate(request))
         else:
-            events, origin = await stack.enter_async_context(recorder.generate(chain, request, origin))
+            events, origin = await stack.enter_async_context(recorder.generate(generate, request, origin))
         started = await anext(events, None)
         if not isinstance(started, Started):
             raise PeerError("the chain's first event was not its start")

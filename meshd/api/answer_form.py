@@ -6,20 +6,21 @@ Every route that generates reads them here. Pure except for tokenizer calls.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from meshd.api.body import EntryModel, chat_prompt, is_continued, read_stops
 from meshd.api.fields import Fields
 from meshd.api.notes import Notes
-from meshd.api.parameters import refuse
+from meshd.api.parameters import THINKING_BUDGET, refuse
 from meshd.api.structured import read_structure
+from meshd.api.thinking_budget import ThinkingBudget
 from meshd.api.tools import read_tools
 from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
-from meshd.inference.text.detokenize import THINK
 from meshd.inference.text.grammar import answer_grammar
-from meshd.inference.text.text import Text
+from meshd.inference.text.text import Text, encode_piece
+from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ThoughtMarks
 from meshd.inference.text.tool_formats import HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
@@ -36,6 +37,8 @@ class AnswerForm:
     grammar: bytes = b""
     markup: bool = False  # see `Text.decode`
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
+    thoughts: ThoughtMarks | None = None  # None: the model does not think here
+    budget: ThinkingBudget | None = None
 
     def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
         """What the exit has to enforce, if anything."""
@@ -75,7 +78,32 @@ async def read_conversation(
     ends = _ends(fields, owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset()), grammar)
     markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     stops = read_stops(fields)
-    return prompt, AnswerForm(ends, () if use.forced else stops, grammar, markup, parser)
+    answer_form = AnswerForm(ends, () if use.forced else stops, grammar, markup, parser)
+    return prompt, await with_thoughts(answer_form, fields, owner.text, prompt)
+
+
+async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
+    """Return ``form`` with what it needs to know of the reasoning in an answer to a chat's ``prompt``."""
+    marks = await _thought_marks(text, prompt)
+    if marks is None:
+        return form
+    budget = None
+    if fields.given(THINKING_BUDGET):
+        closing = await encode_piece(text, marks.closing, special=True)
+        budget = ThinkingBudget(fields.get(THINKING_BUDGET), marks, tuple(closing))
+    shows_tags = form.markup or marks.tags[0] == THINK
+    return replace(form, thoughts=marks if shows_tags else None, budget=budget)
+
+
+async def _thought_marks(text: Text, prompt: Sequence[int]) -> ThoughtMarks | None:
+    template = text.template
+    if template.tools == HARMONY:
+        return ThoughtMarks(CHANNEL_TAGS)
+    if not template.thinks:
+        return None
+    may_write = await _think_tags(text, prompt)
+    opened = may_write is not None and not may_write[0]
+    return ThoughtMarks(template.think_tags, (template.tools or HERMES).noise, opened)
 
 
 async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:

@@ -26,7 +26,7 @@ from meshd.api.answer import (
     timings_json,
     usage_json,
 )
-from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form
+from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
 from meshd.api.assistant_message import AssistantMessage
 from meshd.api.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
 from meshd.api.fields import Fields
@@ -82,6 +82,8 @@ async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request
         prompt, form = await read_conversation(chat, owner, None, max_tokens)
     else:
         prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
+        if source == "messages":
+            form = await with_thoughts(form, fields, owner.text, prompt)
     room = room_for(prompt, owner.spec, source)
     _check_forced(forced, max_tokens, room)
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:

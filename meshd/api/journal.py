@@ -12,8 +12,8 @@ from __future__ import annotations
 import uuid
 import zlib
 from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Final, cast
 
@@ -21,13 +21,15 @@ import trio
 from msgspec import Meta, Struct, structs
 
 from meshd.api.budget import Share
-from meshd.chain.request import Chain, Event, Events, Finished, GenerationRequest, Started, Tokens
+from meshd.chain.request import Event, Events, Finished, GenerationRequest, Started, Tokens
 from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted
 from meshd.vocabulary import SessionId
 
 MAX_NOTES_BYTES: Final = 8 << 20  # about 100,000 tokens, or 20,000 with 20 alternatives each
 ALL_NOTES_BYTES: Final = 4 * MAX_NOTES_BYTES  # of all streams that a node forwards
+
+_Generate = Callable[[GenerationRequest], AbstractAsyncContextManager[Events]]
 
 
 class AnswerOrigin(Struct, frozen=True, array_like=True):
@@ -116,7 +118,7 @@ class Recorder:
 
     @asynccontextmanager
     async def generate(
-        self, chain: Chain, request: GenerationRequest, origin: AnswerOrigin
+        self, generate: _Generate, request: GenerationRequest, origin: AnswerOrigin
     ) -> AsyncIterator[tuple[Events, AnswerOrigin]]:
         """Like `Chain.generate`, for the request's next answer. One that had begun keeps its own origin."""
         if self._past:
@@ -134,7 +136,7 @@ class Recorder:
             if ids and rest.over and not isinstance(past.events[-1], Finished):  # only the report was lost
                 past.events.append(cast(Started, past.events[0]).report(_reason(rest), drawn[0].cached_tokens))
             if not (past.events and isinstance(past.events[-1], Finished)):
-                live = await stack.enter_async_context(chain.generate(rest))
+                live = await stack.enter_async_context(generate(rest))
                 if past.events:
                     await anext(live, None)  # the recorded start stands for this one
             yield _Replay(past.events, live, self._new, cached), past.origin

@@ -8,7 +8,7 @@ them (``X-Mesh-Ignored``). So are unknown ones, whose effect nobody here can jud
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -19,10 +19,19 @@ from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.api.tools import MAX_TOOLS
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import HARMONY
 
 MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
 MAX_STOPS: Final = 16
 MAX_STOP_CHARS: Final = 256
+THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
+BUDGET_PARAMETERS: Final = (
+    THINKING_BUDGET,
+    "thinking_token_budget",
+    "thinking_budget_tokens",
+    "reasoning_budget",
+    "reasoning_budget_tokens",
+)
 _MAX_UNKNOWN: Final = 24  # names in the header; a proxy takes about 4 kB of headers
 _NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
 _FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # see `answer_form`
@@ -173,8 +182,7 @@ _ROWS: Final[Mapping[str, _Row]] = {
     **dict.fromkeys(("stop_sequences", "stop_sequence", "stopping_strings", "stop_strings"), _Spelling("stop")),
     **dict.fromkeys(("random_seed", "sampler_seed"), _Spelling("seed")),
     **dict.fromkeys(("enable_thinking", "thinking", "think", "reasoning", "reasoning_effort"), _Reasoning()),
-    **dict.fromkeys(("thinking_budget", "thinking_token_budget", "thinking_budget_tokens"), _Reasoning()),
-    **dict.fromkeys(("reasoning_budget", "reasoning_budget_tokens"), _Reasoning()),
+    **dict.fromkeys(BUDGET_PARAMETERS, _Reasoning()),
     # refused: OpenAI's own
     **dict.fromkeys(("tools", "functions", "logit_bias", "audio", "echo", "suffix"), _Refused(_off)),
     **dict.fromkeys(("tool_choice", "function_call"), _Refused(_among("none", "auto"))),
@@ -262,6 +270,8 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         if (isinstance(row, _Spelling) and not _take(row.of, value, fields, changes))
         or (isinstance(row, _Reasoning) and not _take_reasoning(value, template, variables))
     ]
+    changes[THINKING_BUDGET], lost_budgets = _read_budget(fields, rows)
+    lost += lost_budgets if _reasons(template) else []
     if dialect.any_seed is not None and changes.get("seed", fields.get("seed")) == dialect.any_seed:
         changes["seed"] = None
     if not fields.given("temperature"):
@@ -352,11 +362,32 @@ def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
     return {name: asked.get(name) for name in template.variables if asked.given(name)}
 
 
+def _reasons(template: TemplateFacts) -> bool:
+    return template.thinks or template.tools == HARMONY
+
+
+def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple[int | None, list[str]]:
+    """The most tokens of reasoning, and the names of budgets that are no number of tokens. Of several, the least holds."""
+    given = {f"chat_template_kwargs.{THINKING_BUDGET}": fields.object("chat_template_kwargs").get(THINKING_BUDGET)}
+    for name, row, value in rows:
+        if isinstance(row, _Reasoning) and isinstance(value, dict):
+            given |= {f"{name}.{key}": value.get(key) for key in _NESTED_BUDGETS}
+        elif isinstance(row, _Reasoning) and (type(value) is int or name.removeprefix("options.") in BUDGET_PARAMETERS):
+            given[name] = value
+    budgets = [value for value in given.values() if _is_count(value)]
+    lost = [name for name, value in given.items() if not _is_count(value) and value not in (None, -1)]
+    return min(budgets, default=None), lost
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and value >= 0
+
+
 def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any]) -> bool:
     """Pass a reasoning option to the template, under each name that it reads.
 
-    Return False if it would change the answer but cannot be applied: an effort the template rejects, or less or no thinking for a
-    thinking model.
+    Return False if it would change the answer but cannot be applied: an effort the template rejects, or no thinking for a
+    model that always thinks. A budget of tokens needs no template.
     """
     wish = _reasoning(value)
     effort = wish.get("reasoning_effort")
@@ -365,21 +396,26 @@ def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, An
         del known["reasoning_effort"]
     for name, wanted in known.items():
         variables.setdefault(name, wanted)
-    less = wish.get("thinking") is False or "thinking_budget" in wish
-    return bool(known) or not (refused or (less and template.thinks))
+    is_switched_off = wish.get("thinking") is False and not _is_count(value)
+    return bool(known) or not (refused or (is_switched_off and template.thinks))
 
 
 def _reasoning(value: Any) -> dict[str, Any]:
     """Map a reasoning option (a switch, an effort, a token budget or an object with one) to known template variables."""
     if isinstance(value, dict):
-        value = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
+        budget = next((value[name] for name in _NESTED_BUDGETS if _is_count(value.get(name))), None)
+        switch = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
+        if budget is None:
+            return _reasoning(switch)
+        return _reasoning(bool(budget)) | _reasoning(budget) | _reasoning(switch)
     if value in ("enabled", "disabled"):
         value = value == "enabled"
     if isinstance(value, str) and value not in ("", "auto", "adaptive", "default"):
         return {"reasoning_effort": value, **dict.fromkeys(_SWITCHES, value != "none")}
     if isinstance(value, bool) or value == 0:
         return dict.fromkeys(_SWITCHES, bool(value))
-    return {"thinking_budget": value} if isinstance(value, int) and value > 0 else {}
+    return {THINKING_BUDGET: value} if isinstance(value, int) and value > 0 else {}
 
 
 _SWITCHES: Final = ("enable_thinking", "thinking")
+_NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")  # Anthropic's, and OpenRouter's

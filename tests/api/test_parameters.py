@@ -141,7 +141,7 @@ ALWAYS = TemplateFacts(thinks=True)
         (SWITCH, {"thinking": {"type": "disabled"}}, "enable_thinking=False\n", []),
         (SWITCH, {"options": {"think": False}}, "enable_thinking=False\n", []),
         (SWITCH, {"reasoning_budget": 0}, "enable_thinking=False\n", []),
-        (SWITCH, {"reasoning_budget": 100}, "", ["reasoning_budget"]),
+        (SWITCH, {"reasoning_budget": 100}, "", []),
         (SWITCH, {"chat_template_kwargs": {"enable_thinking": False}}, "enable_thinking=False\n", []),
         (SWITCH, {"chat_template_kwargs": {"enable_thinking": True}, "think": False}, "enable_thinking=True\n", []),
         (SWITCH, {"chat_template_kwargs": {"unread": 1}}, "", []),

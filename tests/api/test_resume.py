@@ -37,6 +37,8 @@ CASES = {
     "chain": ("/chain", {"prompt": "hi", "max_tokens": 20, "temperature": 1}, "Köln"),
     "ollama": ("/api/chat", {"messages": HI, "tools": [FUNCTION]}, CALL),
     "reasoning": ("/v1/chat/completions", CHAT, THOUGHT),
+    "stop after a thought": ("/v1/chat/completions", {"messages": HI, "stop": "."}, "<think>a. b</think>c. d"),
+    "budget": ("/v1/chat/completions", {"messages": HI, "reasoning_budget": 2}, "<think>abcdefghijklmno"),
     "responses": ("/v1/responses", {"input": "hi", "tools": [{"type": "function", **FUNCTION["function"]}]}, THOUGHT),
     "anthropic": (
         "/v1/messages",

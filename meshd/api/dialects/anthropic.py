@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
-from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
+from meshd.api.dialects.reply import BlockKind, Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
     TEMPLATE_FIELDS,
@@ -31,6 +32,7 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.notes import Notes, is_under_way
+from meshd.api.parameters import BUDGET_PARAMETERS
 from meshd.api.sse import ErrorFormat
 
 _ERROR_TYPES: Final = {
@@ -44,6 +46,8 @@ _ERROR_TYPES: Final = {
 }
 # Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
 _BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
+_TOO_LONG: Final = "prompt is too long"  # agents shorten their history when they find these words
+_NO_THINKING: Final = {"enable_thinking": False, "thinking": False}  # variables of chat templates
 _ERROR: Final = {"type": "text", "text": "Error:"}
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
 _DELTAS: Final = {
@@ -55,9 +59,10 @@ _DELTAS: Final = {
 
 def _error(error: Json, status: int) -> Json:
     kind = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    # Agents shorten their history when they find Anthropic's wording.
-    prefix = "prompt is too long: " if error.get("code") == "context_length_exceeded" else ""
-    return {"type": "error", "error": {"type": kind, "message": f"{prefix}{error.get('message')}"}}
+    message = str(error.get("message"))
+    if error.get("code") == "context_length_exceeded" and _TOO_LONG not in message:  # from a released entry
+        message = f"{_TOO_LONG}: {message}"
+    return {"type": "error", "error": {"type": kind, "message": message}}
 
 
 ERRORS: Final = ErrorFormat(_error, lambda error, status: named_event(_error(error, status)))
@@ -76,7 +81,9 @@ def read_messages(fields: Fields, stamp: ReplyStamp) -> Translation:
             required(parent.object(name), "type", "json_schema")
             body["response_format"] = schema_format(parent.object(name), "schema")
             names["response_format"] = parent.param(name)
-    return Translation(body, MessageEncoder(stamp), names, ignored)
+    # Some models cannot be kept from thinking. An agent gets that thought, since it must send it back with a tool's result.
+    encoder = MessageEncoder(stamp, shows_reasoning=_wants_thinking(fields) or "tools" in body)
+    return Translation(body, encoder, names, ignored)
 
 
 def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
@@ -101,7 +108,19 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
             reasoning_effort=fields.object("output_config").text("effort") or None,
         )
     )
+    if not _wants_thinking(fields):
+        body["chat_template_kwargs"] = _NO_THINKING | (mapping(fields, "chat_template_kwargs") or {})
     return body, notes.names
+
+
+def _wants_thinking(fields: Fields) -> bool:
+    """In this dialect a model thinks only if it is asked to."""
+    if fields.given("thinking"):
+        return fields.object("thinking").get("type") != "disabled"
+    variables = fields.object("chat_template_kwargs")
+    switches = (*_NO_THINKING, *BUDGET_PARAMETERS)
+    is_switched_on = any(holder.get(name) for holder in (fields, variables) for name in switches)
+    return is_switched_on or bool(fields.object("output_config").text("effort"))
 
 
 def _turn(turn: Fields, notes: Notes) -> list[Json]:
@@ -159,6 +178,16 @@ def _tool_choice(fields: Fields) -> Json:
 
 class MessageEncoder(ReplyEncoder):
     """Encodes a ``message``. A stream has its usage in ``message_delta``, since the entry sends it last."""
+
+    def __init__(self, stamp: ReplyStamp, *, shows_reasoning: bool = True) -> None:
+        super().__init__(stamp)
+        self._shows_reasoning = shows_reasoning
+
+    def _extend(self, kind: BlockKind, piece: str | None) -> Iterator[Json]:
+        if kind != "reasoning" or self._shows_reasoning:
+            yield from super()._extend(kind, piece)
+        elif piece:
+            yield self.keep_alive()
 
     def begun(self) -> list[Json]:
         return [{"type": "message_start", "message": self.document()}]

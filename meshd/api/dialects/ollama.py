@@ -27,7 +27,7 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields
 from meshd.api.message import dump_json
 from meshd.api.notes import ORIGIN
-from meshd.api.parameters import MAX_TOKENS
+from meshd.api.parameters import BUDGET_PARAMETERS, MAX_TOKENS
 from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.tools import check_call_count
 
@@ -111,13 +111,13 @@ def _settings(fields: Fields) -> Json:
         body.pop("max_tokens", None)
     # The entry lists those of the other options that would have changed the answer.
     others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
-    if not isinstance(fields.get("think"), bool | str | None):
-        raise invalid(fields, "think", "true, false or an effort")
+    if not isinstance(fields.get("think"), bool | int | str | None):
+        raise invalid(fields, "think", "true, false, an effort or a number of tokens")
     if fields.get("format") == "json":
         body["response_format"] = {"type": "json_object"}
     elif fields.get("format") not in (None, ""):
         body["response_format"] = schema_format(fields, "format")
-    body |= copied(fields, "model", "keep_alive", "think", "logprobs", "top_logprobs")
+    body |= copied(fields, "model", "keep_alive", "think", "logprobs", "top_logprobs", *BUDGET_PARAMETERS)
     return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
 
 

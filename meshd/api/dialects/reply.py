@@ -19,6 +19,7 @@ from meshd.errors import BadFrame
 from meshd.vocabulary import MB
 
 Json = dict[str, Any]
+BlockKind = Literal["text", "reasoning", "call"]
 _Shape = TypeVar("_Shape")
 _Count = Annotated[int, Meta(ge=0, le=2**32)]
 
@@ -102,7 +103,7 @@ class EventSplitter:
 class ReplyBlock:
     """A run of text or of reasoning, or one tool call, whose text is its arguments."""
 
-    kind: Literal["text", "reasoning", "call"]
+    kind: BlockKind
     index: int
     call_id: str = ""
     name: str = ""
@@ -169,7 +170,7 @@ class ReplyEncoder(ABC):
         if choice.finish_reason:
             self.finish_reason, self.stop_string = choice.finish_reason, choice.stop_reason
 
-    def _extend(self, kind: Literal["text", "reasoning", "call"], piece: str | None) -> Iterator[Json]:
+    def _extend(self, kind: BlockKind, piece: str | None) -> Iterator[Json]:
         if not piece:
             return
         if not self.blocks or self.blocks[-1].kind != kind:

@@ -13,12 +13,13 @@ from typing import Any, Final
 from meshd.api.dialects.reply import Json, ReplyEncoder
 from meshd.api.fields import Fields, shown
 from meshd.api.notes import ORIGIN, PICTURE_KINDS, Notes
+from meshd.api.parameters import BUDGET_PARAMETERS
 from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
 MAX_ITEMS: Final = 4096
 # Fields of a chat completion that clients of other dialects send too, mostly as ``extra_body``.
-TEMPLATE_FIELDS: Final = ("chat_template_kwargs", "enable_thinking")
+TEMPLATE_FIELDS: Final = ("chat_template_kwargs", "enable_thinking", *BUDGET_PARAMETERS)
 SAMPLING_FIELDS: Final = (
     *("temperature", "top_p", "top_k", "min_p", "seed", "stop", "logit_bias", "min_tokens", "ignore_eos"),
     *("presence_penalty", "frequency_penalty", "repetition_penalty", "repeat_penalty"),

@@ -13,7 +13,8 @@ that could be the beginning of a stop string is held back; nothing after a stop 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+
+from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
 
 HELD = 3
 """Trailing U+FFFD held back. Byte-level decoders show an incomplete character as one of them; decoders with byte fallback
@@ -25,9 +26,6 @@ _SHIFT = 16  # a window longer than this is shortened when its text is complete
 _FORCE = 64  # release incomplete text after this many feeds: the bytes are not valid text
 
 REPLACEMENT = "\ufffd"
-
-THINK: Final = "<think>"
-THINK_END: Final = "</think>"
 
 
 class StopStrings:
@@ -77,11 +75,12 @@ class Detokenizer:
     """Incremental detokenizer for one answer.
 
     Call ``delta = d.feed([await text.decode(ids) for ids in d.add(new_ids)])``, and ``d.finish()`` at the end. ``stopped`` is
-    true after a stop string; later text is discarded.
+    true after a stop string; later text is discarded. With ``thoughts``, stop strings do not count in the model's reasoning.
     """
 
-    def __init__(self, stops: Sequence[str] = ()) -> None:
+    def __init__(self, stops: Sequence[str] = (), thoughts: ThoughtMarks | None = None) -> None:
         self._stops = StopStrings(stops)
+        self._splitter = ThoughtSplitter(thoughts) if stops and thoughts else None
         self._ids: list[int] = []  # the window: ids whose text may still matter
         self._shown: str | None = ""  # the text of the window that was released; None: to be asked for
         self._known = 0  # how many ids of the window `_shown` stands for, when it is None
@@ -96,6 +95,11 @@ class Detokenizer:
     def stop(self) -> str | None:
         """The stop string that was met."""
         return self._stops.hit
+
+    @property
+    def complete(self) -> bool:
+        """Whether the ids so far end with a whole character."""
+        return not self._waiting
 
     def add(self, ids: Sequence[int]) -> list[list[int]]:
         """Take new ids; returns the id lists whose texts `feed` wants, in order."""
@@ -122,13 +126,24 @@ class Detokenizer:
             if self._waiting >= _FORCE:
                 delta += self._release(len(self._text))
                 self._ids, self._shown, self._text, self._waiting = [], "", "", 0
-        return self._stops.push(delta)
+        return self._before_stop(delta)
 
     def finish(self) -> str:
         """The rest: an incomplete character as U+FFFD, text held back for a stop string that never came."""
         rest = self._release(len(self._text)) if self._shown is not None else ""
-        tail = self._stops.push(rest)
+        tail = self._before_stop(rest, last=True)
         return tail if self.stopped else tail + self._stops.finish()
+
+    def _before_stop(self, text: str, *, last: bool = False) -> str:
+        if self._splitter is None:
+            return self._stops.push(text)
+        shown = ""
+        for span in self._splitter.push(text, last=last):
+            if span.answer:
+                shown += self._stops.push(span.text)
+            elif not self.stopped:
+                shown += self._stops.finish() + span.text
+        return shown
 
     def _release(self, end: int) -> str:
         shown = self._shown or ""

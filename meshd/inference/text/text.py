@@ -94,6 +94,12 @@ class Text(Compiler, Protocol):
         ...
 
 
+async def encode_piece(text: Text, piece: str, *, special: bool = False) -> list[int]:
+    """Ids of a text that stands within another: without those that the tokenizer adds to any."""
+    added = await text.encode("")
+    return [token for token in await text.encode(piece, special=special) if token not in added]
+
+
 def too_long(tokens: int, limit: int, param: str) -> ContextLengthExceeded:
     """The error for a text whose beginning has ``tokens`` already."""
     return ContextLengthExceeded(
