@@ -8,7 +8,7 @@ from typing import Final
 from meshd.models.manifest import Manifest
 from meshd.vocabulary import MB, ModelSpec
 
-_PROCESS_BYTES: Final = 192 * MB  # of the encoder, beside its weights
+PROCESS_BYTES: Final = 192 * MB  # of the encoder, beside its weights
 _CACHED_ROWS: Final = 16384
 
 
@@ -17,7 +17,7 @@ def with_projector(manifest: Manifest) -> ModelSpec:
     spec, record = manifest.spec, manifest.projector
     if record is None:
         return spec
-    first = spec.layer_bytes[0] + record.size_bytes + _PROCESS_BYTES + picture_cache_bytes(spec)
+    first = spec.layer_bytes[0] + record.size_bytes + PROCESS_BYTES + picture_cache_bytes(spec)
     return replace(spec, layer_bytes=(first, *spec.layer_bytes[1:]))
 
 

@@ -31,16 +31,18 @@ from meshd.errors import (
     UnsupportedParameter,
 )
 from meshd.eventlog import EventLog
+from meshd.fair_queue import FairQueue
 from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import Overtaxed, TextChild
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.projector import picture_cache_bytes
+from meshd.models.projector import PROCESS_BYTES, picture_cache_bytes
 from meshd.models.store import LocalModel
 from meshd.vision.cache import KnownPicture, PictureCache
+from meshd.vision.decoder import NEEDS_MEMORY
 from meshd.vision.messages import BEAT_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
-from meshd.vocabulary import LayerRange, NodeId
+from meshd.vocabulary import MB, LayerRange, NodeId
 
 DECODE_S: Final = 30.0
 ENCODE_S: Final = 1800.0  # a large projector on a small board
@@ -80,8 +82,7 @@ class VisionService:
         self._cache = PictureCache(keep_s)
         self._nursery: trio.Nursery | None = None
         self._children: dict[str, TextChild] = {}
-        self._encoding = trio.Lock()
-        self._jobs = 0
+        self._queue = FairQueue(MAX_JOBS, "pictures", owner=_sha256(b""))  # tenants are known here by their hash
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -205,10 +206,7 @@ class VisionService:
             return known
         if self._nursery is None or look.projector != self._served.offered_projector:
             raise NotReady("this node does not hold that projector")
-        if self._jobs >= MAX_JOBS:
-            raise Busy(f"{MAX_JOBS} pictures wait for this node already")
         job = _Job()
-        self._jobs += 1
         self._nursery.start_soon(self._work, job, look, data, known.pixels if known else None)
         try:
             while not job.done.is_set():
@@ -225,18 +223,38 @@ class VisionService:
     async def _work(self, job: _Job, look: Look, data: bytes, pixels: wire.Pixels | None) -> None:
         try:
             with job.scope:
-                pixels = pixels or await self._decode(data)
-                async with self._encoding:
-                    job.result = self._known(look) or await self._project(look, pixels)
+                async with self._queue.turn(look.tenant):
+                    job.result = self._known(look) or await self._project(look, pixels or await self._decode(data))
         except MeshdError as error:
             job.result = error
         finally:
-            self._jobs -= 1
             job.done.set()
 
     async def _decode(self, data: bytes) -> wire.Pixels:
+        """The decoder has no share of the plan. It takes what is idle, and if that is too little, the encoder's share too."""
+        idle_bytes = self._idle_bytes()
         try:
-            return await self._call("decoder", [], wire.DecodePicture(data), wire.Pixels, DECODE_S)
+            return await self._decode_within(data, idle_bytes)
+        except CallerError as error:
+            if error.param != NEEDS_MEMORY:
+                raise
+        if "encoder" in self._children:
+            await self._children["encoder"].stop()
+        projector = self._local.projector
+        return await self._decode_within(data, idle_bytes + PROCESS_BYTES + (projector.size_bytes if projector else 0))
+
+    def _idle_bytes(self) -> int:
+        """What conversations leave of this node's capacity now, as far as the device really has it."""
+        directory = self._roster.directory
+        member = directory.get(directory.self_id)
+        if member is None:
+            return 0
+        health = member.health
+        return max(0, min(health.kv_total_mb - health.kv_used_mb, health.ram_free_mb // 2)) * MB
+
+    async def _decode_within(self, data: bytes, memory_bytes: int) -> wire.Pixels:
+        try:
+            return await self._call("decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_S)
         except Overtaxed as cost:
             raise CallerError(f"the picture takes {cost} to unpack") from None
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from PIL import Image, ImageOps, PngImagePlugin
 
 from meshd.errors import CallerError
-from meshd.vision.decoder import KEPT_PIXELS, decode
+from meshd.vision.decoder import KEPT_PIXELS, NEEDS_MEMORY, decode
 from tests.vision.tiny import bomb, noise, saved
 
 KINDS = ["PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP"]
@@ -115,3 +115,30 @@ def test_a_damaged_file_is_read_or_refused(kind, changes):
     with suppress(CallerError):
         pixels = decode(bytes(data))
         assert len(pixels.rgb) == 3 * pixels.width * pixels.height > 0
+
+
+def test_a_phones_photo_of_108_megapixels_is_read_in_little_memory():
+    assert decode(saved(Image.new("L", (12000, 9000), 90), "JPEG"), 192 << 20).rgb[0] == 90
+
+
+@pytest.mark.parametrize(("kind", "options"), [("WEBP", {"method": 0}), ("PNG", {}), ("JPEG", {"progressive": True})])
+def test_a_picture_that_needs_more_memory_than_there_is_is_refused_unpacked(kind, options):
+    with pytest.raises(CallerError, match=r"3000 x 2000 pixels and takes \d+ MB") as refusal:
+        decode(saved(Image.new("L", (3000, 2000)), kind, **options), 100 << 20)
+    assert refusal.value.param == NEEDS_MEMORY
+
+
+def test_a_wrong_checksum_of_a_comment_does_not_spoil_a_picture():
+    comment = PngImagePlugin.PngInfo()
+    comment.add_text("Comment", "first")
+    assert decode(saved(noise(), pnginfo=comment).replace(b"first", b"other")) == decode(FILES["PNG"])
+
+
+@pytest.mark.parametrize(
+    ("inks", "background"), [(["white"], 0), (["black"], 255), (["red"], 255), (["white", "black"], 128)]
+)
+def test_what_is_drawn_on_transparency_stands_out(inks, background):
+    image = Image.new("RGBA", (40, 20), (255, 255, 255, 0))
+    for at, ink in enumerate(inks):
+        image.paste(ink, (5 + 20 * at, 5, 15 + 20 * at, 15))
+    assert first_pixel(saved(image)) == (background,) * 3

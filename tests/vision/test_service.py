@@ -1,20 +1,22 @@
 """An entry and the nodes that encode for it, over links in memory and on a clock that jumps."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import trio
 
+from meshd.chain.steps import tenant_key
 from meshd.directory import Directory
-from meshd.errors import EngineFailed, ModelRefused, StageUnavailable, UnsupportedParameter
+from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused, StageUnavailable, UnsupportedParameter
 from meshd.inference.pictures import PictureLayout, PictureSpan
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.models.store import LocalModel
+from meshd.vision.decoder import NEEDS_MEMORY
 from meshd.vision.service import SILENT_S, VisionService, encoders
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import MB, Health, LayerRange
 from tests.api.rig import SPEC, member
 from tests.chain.room import node_id, run
 from tests.fakes.links import FakeNet
@@ -46,7 +48,8 @@ class Node(VisionService):
 async def two_encoders():
     """Gives the net, an entry, and the encoders in the order in which they are asked for ``b"cat"``."""
     ids, net, nodes = [node_id(number) for number in (1, 2, 3)], FakeNet(), {}
-    members = [member(each, each[-2:], (0, 30), projector="p") for each in ids[1:]]
+    health = Health(ram_free_mb=4000, kv_total_mb=100, kv_used_mb=30)
+    members = [replace(member(each, each[-2:], (0, 30), projector="p"), health=health) for each in ids[1:]]
     async with trio.open_nursery() as nursery:
 
         async def serve(service, links):
@@ -117,5 +120,44 @@ def test_the_error_has_the_reason_of_every_node(fault, error):
                 node.fault = fault
             with pytest.raises(error, match=f"{fault.message}; .*{fault.message}"):
                 await room.entry.rows(room.picture)
+
+    run(test)
+
+
+def test_the_owners_picture_waits_for_one_of_a_guests_flood():
+    async def test():
+        async with two_encoders() as room, trio.open_nursery() as nursery:
+
+            async def see(tenant, data):
+                await room.entry.rows(await room.entry.describe(tenant_key(tenant), data))
+
+            async def as_guest(data):
+                with suppress(Busy):
+                    await see("guest", data)
+
+            for at in range(60):
+                nursery.start_soon(as_guest, b"%d" % at)
+            await trio.sleep(10)
+            with trio.fail_after(2 * ENCODE_S):
+                await see("", b"dog")
+            nursery.cancel_scope.cancel()
+
+    run(test)
+
+
+def test_the_decoder_gets_the_idle_memory_and_then_the_encoders():
+    async def test():
+        async with two_encoders() as room:
+            given = []
+
+            async def too_large(_module, _arguments, request, *_):
+                given.append(request.memory_bytes // MB)
+                raise CallerError("too large", param=NEEDS_MEMORY)
+
+            for node in room.nodes:
+                node._call = too_large
+            with pytest.raises(CallerError, match="too large"):
+                await room.entry.describe("tenant", b"whale")
+            assert given == [70, 70 + 192]
 
     run(test)

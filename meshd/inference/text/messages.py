@@ -88,9 +88,10 @@ class RawBytes(_Tagged):
 
 
 class DecodePicture(_Tagged):
-    """A picture's file, for `vision/decoder.py`. The answer is `Pixels`."""
+    """A picture's file, for `vision/decoder.py`, and the memory that it may take. The answer is `Pixels`."""
 
     data: bytes
+    memory_bytes: int
 
 
 class Pixels(_Tagged):
