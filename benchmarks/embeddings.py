@@ -54,7 +54,9 @@ def _agreement(recorder, store):
             room.add("n1")
             room.wait()
             with room.client() as client:
-                ours = client.rerank(QUERY, given) if name == RERANKER else np.array(client.embed(given))
+                ours = (
+                    client.rerank(QUERY, given, raw_scores=True) if name == RERANKER else np.array(client.embed(given))
+                )
         if name == RERANKER:
             theirs = CrossEncoder(name).predict([(QUERY, text) for text in given])
             in_our_order = theirs[[position for position, _ in ours]]

@@ -10,7 +10,7 @@ import base64
 import math
 import struct
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import takewhile
@@ -22,8 +22,10 @@ import trio
 from meshd.api.body import EntryModel
 from meshd.api.budget import Budget
 from meshd.api.fields import Fields, checked_text, shown, token_ids
-from meshd.api.message import Request, Response, Writer, dump_json, json_response
+from meshd.api.message import Headers, Request, Response, Writer, dump_json
 from meshd.api.node import ApiModel
+from meshd.api.notes import ignored_headers
+from meshd.api.parameters import unread
 from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.pooling import VALUE_BYTES, InputText, TokenInput
 from meshd.models.gguf.embedder import EmbedderSpec
@@ -33,7 +35,12 @@ MAX_INPUTS: Final = 32_768
 MAX_REQUEST_BYTES: Final = 64 * MB  # of one request's ids and results
 _ALL_BYTES: Final = 256 * MB
 _PART_BYTES: Final = 64 << 10
-_JSON: Final = (("Content-Type", "application/json"),)
+_USUAL: Final[Mapping[str, tuple[object, ...]]] = {
+    "truncation_direction": ("right", "Right"),
+    "encoding_format": ("float",),
+    "output_dtype": ("float",),
+    "stream": (False,),
+}
 _TASKS: Final = {  # what is asked for, what a model of this task is, and how to get one
     "": ("chat", "a chat model", "GET /v1/models lists the others"),
     "embedding": (
@@ -95,7 +102,7 @@ class EmbeddingRoutes:
         if not items:
             raise CallerError("input is required: a text, a list of texts, or token ids", param="input")
         in_base64 = fields.choice("encoding_format", ("float", "base64")) == "base64"
-        width = fields.integer("dimensions", embedder.dimensions, 1, embedder.dimensions)
+        width = fields.integer(_dimensions_field(fields), embedder.dimensions, 1, embedder.dimensions)
         kept = fields.integer("truncate_prompt_tokens", 0, -1, 1 << 31)  # vLLM's; -1: as many as fit
         limit = min(kept, own.spec.context) if kept > 0 else own.spec.context
         texts = _Texts(items, "input", fields.flag("truncate") or bool(kept), limit)
@@ -109,14 +116,16 @@ class EmbeddingRoutes:
 
         async with self._computed(texts, own, node, request) as done:
             rest = {"object": "list", "model": own.spec.name, "usage": _usage(done)}
-            return await _send_list("data", map(entry, range(len(items)), done.results), rest, writer)
+            return await _send_list("data", map(entry, range(len(items)), done.results), rest, _headers(fields), writer)
 
     async def ollama(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
     ) -> Response | None:
         """``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
         embedder = _embedder(own)
-        width = min(fields.integer("dimensions", 0, 0, 1 << 31) or embedder.dimensions, embedder.dimensions)
+        width = min(
+            fields.integer(_dimensions_field(fields), 0, 0, 1 << 31) or embedder.dimensions, embedder.dimensions
+        )
         items = [] if fields.get("input") == "" else _inputs(fields)
         texts = _Texts(items, "input", fields.flag("truncate", default=True), _ollama_limit(fields, own))
         unit = not embedder.normalize or width < embedder.dimensions
@@ -128,7 +137,7 @@ class EmbeddingRoutes:
                 "prompt_eval_count": done.tokens,
             }
             vectors = (_floats(_shortened(result, width, unit=unit)) for result in done.results)
-            return await _send_list("embeddings", vectors, rest, writer)
+            return await _send_list("embeddings", vectors, rest, _headers(fields), writer)
 
     async def legacy(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
@@ -137,7 +146,7 @@ class EmbeddingRoutes:
         items = [prompt] if (prompt := fields.text("prompt")) else []
         texts = _Texts(items, "prompt", fields.flag("truncate", default=True), _ollama_limit(fields, own))
         async with self._computed(texts, own, node, request) as done:
-            return Response(200, b'{"embedding":%b}' % _floats(b"".join(done.results)), _JSON)
+            return Response(200, b'{"embedding":%b}' % _floats(b"".join(done.results)), _headers(fields))
 
     async def rerank(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
@@ -151,7 +160,8 @@ class EmbeddingRoutes:
         most = fields.integer("top_n", fields.integer("top_k", 0, 0, 1 << 31), 0, 1 << 31) or len(documents)
         repeats = fields.flag("return_text" if bare else "return_documents")
         query = fields.object("query").text("text") if isinstance(fields.get("query"), dict) else fields.text("query")
-        squashes = embedder.sigmoid and not fields.flag("raw_scores")
+        gives_logits = all(step != "softmax" for _, step in embedder.head)
+        squashes = not fields.flag("raw_scores") and gives_logits
         texts = _Texts(documents, param, fields.flag("truncate", default=True), own.spec.context, query)
         async with self._computed(texts, own, node, request) as done:
             scores = [struct.unpack("<f", result)[0] for result in done.results]
@@ -161,13 +171,13 @@ class EmbeddingRoutes:
             rows = [
                 {"index": at, "score": score, **({"text": documents[at]} if repeats else {})} for at, score in ranked
             ]
-            return Response(200, dump_json(rows), _JSON)
+            return Response(200, dump_json(rows), _headers(fields))
         results: list[dict[str, Any]] = [{"index": at, "relevance_score": score} for at, score in ranked]
         for result in results if repeats else ():
             given = fields.get(param)[result["index"]]
             result["document"] = {"text": documents[result["index"]], **(given if isinstance(given, dict) else {})}
         head = {"id": request.request_id, "object": "list", "model": own.spec.name}
-        return json_response(head | {"results": results, "usage": _usage(done)})
+        return Response(200, dump_json(head | {"results": results, "usage": _usage(done)}), _headers(fields))
 
     @asynccontextmanager
     async def _computed(
@@ -211,6 +221,11 @@ def _embedder(own: EntryModel) -> EmbedderSpec:
     return own.embedder
 
 
+def _dimensions_field(fields: Fields) -> str:
+    """OpenAI's name, or that of Mistral and Voyage."""
+    return "dimensions" if fields.given("dimensions") else "output_dimension"
+
+
 def _inputs(fields: Fields) -> Sequence[Any]:
     match given := fields.get("input"):
         case None:
@@ -225,8 +240,8 @@ def _inputs(fields: Fields) -> Sequence[Any]:
 def _documents(fields: Fields, param: str) -> list[str]:
     """The text of each document. That of an object is its ``text``, or else the fields that Cohere's ``rank_fields`` names."""
     given, names = fields.get(param), dict.fromkeys(fields.strings("rank_fields", _MOST_RANK_FIELDS) or ["text"])
-    if not isinstance(given, list) or not given:
-        raise CallerError(f"{param} must be a list of at least one text, not {shown(given)}", param=param)
+    if not isinstance(given, list):
+        raise CallerError(f"{param} must be a list of texts, not {shown(given)}", param=param)
 
     def text_of(item: object, place: str) -> str:
         if not isinstance(item, dict):
@@ -334,6 +349,13 @@ def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> Toke
 # --- answers ----------------------------------------------------------------------------------------------------------
 
 
+def _headers(fields: Fields) -> Headers:
+    """The headers of an answer. They name the fields that were not read, unless those ask for what is done anyway."""
+    usual = [name for name, values in _USUAL.items() if fields.document.get(name) in values]
+    ignored = [name for name in unread(fields) if name not in ("model", "keep_alive", *usual)]
+    return ("Content-Type", "application/json"), *ignored_headers(ignored)
+
+
 def _usage(done: _Computed) -> dict[str, int]:
     return {"prompt_tokens": done.tokens, "total_tokens": done.tokens}
 
@@ -358,19 +380,21 @@ def _floats(vector: bytes) -> bytes:
     return b"[%b]" % (b",".join([b"%.9g"] * count) % struct.unpack(f"<{count}f", vector))
 
 
-async def _send_list(name: str, items: Iterable[bytes], rest: dict[str, Any], writer: Writer) -> Response | None:
+async def _send_list(
+    name: str, items: Iterable[bytes], rest: dict[str, Any], headers: Headers, writer: Writer
+) -> Response | None:
     """Answer with ``rest`` and a list called ``name``: at once if that is short, else in parts."""
     part = bytearray(b'%b,"%b":[' % (dump_json(rest).rstrip()[:-1], name.encode()))
     for index, item in enumerate(items):
         if len(part) >= _PART_BYTES:
             if not writer.started:
-                await writer.start(200, _JSON)
+                await writer.start(200, headers)
             await writer.send(bytes(part))
             await trio.lowlevel.checkpoint()
             part.clear()
         part += b"," + item if index else item
     part += b"]}"
     if not writer.started:
-        return Response(200, bytes(part), _JSON)
+        return Response(200, bytes(part), headers)
     await writer.send(bytes(part))
     return None

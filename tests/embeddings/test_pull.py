@@ -145,6 +145,7 @@ def test_a_reranker_whose_gguf_lacks_the_classifier_is_refused(tmp_path):
         ("modules.json", [{"path": "../tiny", "type": "Pooling"}], "modules.json"),
         ("modules.json", [7], "modules.json"),
         ("sentence_bert_config.json", {"max_seq_length": -1}, "context"),
+        ("sentence_bert_config.json", {"max_seq_length": "long"}, "max_seq_length"),
         ("tokenizer.json", {"model": 5}, "tokenizer.json"),
     ],
 )
@@ -152,6 +153,12 @@ def test_what_would_be_computed_otherwise_is_refused_by_name(file, change, words
     tiny.write(folder / file, json.loads((folder / file).read_text()) | change if isinstance(change, dict) else change)
     with pytest.raises(ModelRefused, match=words):
         pulled(folder, tmp_path)
+
+
+@pytest.mark.parametrize("length", ["20", 20.0])
+def test_a_length_is_read_however_it_is_written(tmp_path, length):
+    folder = tiny.pipeline(tiny.bert_folder(tmp_path / "vectors"), tiny.MEAN, length=length)
+    assert pulled(folder, tmp_path).manifest.embedder.context == 20
 
 
 def test_a_classifier_of_several_labels_is_no_reranker(tmp_path):

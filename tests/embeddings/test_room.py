@@ -31,7 +31,9 @@ SHORT, LONG = tiny.TEXTS[:-1], tiny.TEXTS[-1]
 def models(tmp_path_factory):
     folder = tmp_path_factory.mktemp("embedders")
     plain = tiny.pipeline(tiny.bert_folder(folder / "vectors"), tiny.MEAN, length=LENGTH)
-    return {each.name: pulled(each, folder, record=record) for each in (plain, tiny.bert_folder(folder / "ranks", 1))}
+    ranks = tiny.bert_folder(folder / "ranks", 1)
+    tiny.write(ranks / "config_sentence_transformers.json", {"activation_fn": "torch.nn.Identity"})  # as MS MARCO's
+    return {each.name: pulled(each, folder, record=record) for each in (plain, ranks)}
 
 
 @pytest.fixture(scope="module")
@@ -124,6 +126,19 @@ def test_reranking_in_each_shape(url, models):
         assert results[0]["relevance_score"] == pytest.approx(1 / (1 + math.exp(-logits.max())), abs=0.005)
     bare = post(url, "/rerank", query="river", texts=tiny.TEXTS, raw_scores=True).json()
     assert bare == [{"index": at, "score": pytest.approx(logits[at], abs=0.005)} for at in order]
+
+
+def test_what_a_request_asks_for_in_vain_is_named(url):
+    def named(path, **body):
+        answer = post(url, path, **body).raise_for_status()
+        return answer.headers.get("x-mesh-ignored")
+
+    assert named("/v1/embeddings", input=SHORT * 100, prompt_name="query", user="me") == "prompt_name"
+    assert named("/api/embed", input="a", truncation_direction="left", keep_alive=-1) == "truncation_direction"
+    assert named("/rerank", query="a", texts=["b"], truncation_direction="Right") is None
+    assert named("/v2/rerank", query="a", documents=["b"], max_tokens_per_doc=5) == "max_tokens_per_doc"
+    assert len(post(url, "/v1/embeddings", input="a", output_dimension=8).json()["data"][0]["embedding"]) == 8
+    assert post(url, "/v1/rerank", query="a", documents=[]).json()["results"] == []
 
 
 def test_objects_are_ranked_by_the_named_fields_and_come_back_whole(url):

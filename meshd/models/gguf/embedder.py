@@ -52,7 +52,7 @@ class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
     context: Annotated[int, Meta(ge=8)]  # the most tokens of an input, with those around it
     head: tuple[tuple[str, HeadStep], ...] = ()  # each step with the name of its tensors, without ``.weight``
     normalize: bool = False  # vectors have the length 1
-    sigmoid: bool = False  # scores are probabilities
+    sigmoid: bool = False  # released entries give scores from 0 to 1 only with this
     before: _Ids = ()
     between: _Ids = ()
     after: _Ids = ()

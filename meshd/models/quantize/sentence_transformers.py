@@ -133,6 +133,14 @@ def read_tokenizer(files: CheckpointFiles) -> Any:
     return tokenizer
 
 
+def _shortened(context: int, length: object) -> int:
+    """``context`` within a config's ``length``, which people also write as ``"256"`` or ``256.0``."""
+    try:
+        return context if length is None else int(min(context, float(str(length))))
+    except (ValueError, OverflowError):
+        raise ModelRefused(f"max_seq_length or model_max_length is {length!r:.40}, and must be a count") from None
+
+
 def read_pipeline(
     files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any
 ) -> tuple[EmbedderSpec, list[HeadModule]]:
@@ -142,7 +150,7 @@ def read_pipeline(
     prompts, chosen = general.get("prompts"), general.get("default_prompt_name")
     spec = structs.replace(
         layers,
-        context=min(layers.context, length) if type(length) is int else layers.context,
+        context=_shortened(layers.context, length),
         lowercase=own.get("do_lower_case") is True,
         prompt=str(prompts.get(str(chosen)) or "") if isinstance(prompts, dict) else "",
         **_special_ids(tokenizer, layers),
