@@ -22,6 +22,7 @@ from meshd.api import forward
 from meshd.api.app import App
 from meshd.api.message import Response
 from meshd.api.pdf import PdfRoute
+from meshd.api.pdf_service import PdfService
 from meshd.api.server import HttpServer
 from meshd.config import Config, load
 from meshd.copies.disk import FOLDER as CACHE_FOLDER
@@ -297,9 +298,10 @@ class Daemon:
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
         model_routes = ModelRoutes(self.hosts, follower, editor, models)
-        providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute()
+        pdfs = PdfService()
+        providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute(pdfs)
         routes = [route for provider in providers for route in provider.routes()]
-        self.app = App(self.node, more_routes=routes, on_demand=models)
+        self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs)
         self._use_keys()
         self.server = HttpServer(self.app, sockets.web)
 

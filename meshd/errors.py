@@ -57,8 +57,8 @@ class ContextLengthExceeded(CallerError):
 
     def json(self) -> dict[str, Any]:
         """Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code."""
-        known_words = "the prompt is too long and exceeds the available context size"
-        return super().json() | {"message": f"{known_words}: {self.message}"}
+        known_words = "The prompt is too long: it exceeds the available context size"
+        return super().json() | {"message": f"{self.message}. {known_words}"}
 
 
 class GrammarFailed(CallerError):

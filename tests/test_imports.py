@@ -31,8 +31,8 @@ PURE = [
         "chain.": "context places messages session steps timing hop hops recovery request transcript guide"
         " replicas drafts head_drafts pass_costs pipeline",
         "copies.": "messages placement pacing catalog",
-        "api.": "truncation",
-        "api.dialects.": "request reply anthropic ollama responses",
+        "api.": "truncation pdf_layout blocks",
+        "api.dialects.": "request reply anthropic ollama ollama_context responses",
         "models.": "quantize.mixtures",
         "embeddings.": "spread",
         "invites.": "messages exchange link table",
@@ -64,7 +64,7 @@ DAEMON_MUST_NOT_LOAD = [
     "tokenizers",
     "llguidance",
     "PIL",
-    "pypdf",
+    "pypdfium2",
     "prometheus_client",
     "http.client",
     "urllib.request",
@@ -76,7 +76,7 @@ DAEMON_MUST_NOT_LOAD = [
 ]
 
 # package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
-# device, signals and system.
+# device, signals, fair_queue and system.
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
@@ -158,6 +158,7 @@ def test_packages_meet_only_at_the_seams() -> None:
                 "vocabulary",
                 "errors",
                 "user_text",
+                "fair_queue",
                 "dtypes",
                 "kv_budget",
                 "device",

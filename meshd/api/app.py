@@ -36,6 +36,7 @@ from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
+from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
 from meshd.api.sse import stream_events
@@ -87,12 +88,14 @@ class App:
         *,
         more_routes: Iterable[Route] = (),
         on_demand: OnDemand | None = None,
+        pdfs: PdfService | None = None,
     ) -> None:
         self._node, self._on_demand = node, on_demand
         self.guards = guards or Guards()
         self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._intake = Intake()
+        self._pdfs = pdfs or PdfService()
         self._lookup = ModelLookup(node, on_demand)
         self._assets = assets()
         self._routes: dict[str, dict[str, Route]] = {}
@@ -272,7 +275,7 @@ class App:
                     left_s = None if limit_s is None else limit_s - asked.waited_s
                     if (local := self._lookup.local(meant)) and (own := owner(local, request.tenant)):
                         typed = request.headers.get(TYPED_MODEL, model) if request.passed_on else model
-                        own = replace(own, spec=replace(own.spec, name=label(own.spec.name, typed)))
+                        own = replace(own, spec=replace(own.spec, name=label(own.spec.name, typed)), pdfs=self._pdfs)
                         require_task(own, task)
                         read, ignored = (fields, []) if task else read_parameters(fields, dialect, own.text.template)
                         named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])

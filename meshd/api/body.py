@@ -5,34 +5,33 @@ Pure except for tokenizer calls. All validation happens here, before any hop.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from meshd.api.fields import Fields, checked_text, shown
+from meshd.api.conversation import read_messages
+from meshd.api.fields import Fields
 from meshd.api.node import ApiModel
-from meshd.api.notes import PICTURE_KINDS, Notes, is_under_way
+from meshd.api.notes import Notes
 from meshd.api.parameters import supported
+from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import RequestPictures
-from meshd.api.tools import check_call_count, read_calls, read_tools
+from meshd.api.tools import read_tools
 from meshd.api.truncation import cuts, from_cut
 from meshd.chain.steps import tenant_key
-from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry, UnsupportedParameter
+from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
-from meshd.inference.text.tool_formats import HERMES, ChatMessage, described_turns, native_turns
+from meshd.inference.text.tool_formats import HERMES, SMOLLM3, ChatMessage, described_turns, native_turns
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
-MAX_MESSAGES = 4096
 _CHARS_PER_TOKEN = 8  # twice what usual text has
 _ANSWER_SHARE = 8  # a conversation that may be shortened leaves an eighth of the context to the answer
-ROLES = ("system", "user", "assistant", "developer", "tool")
-
-_Mark = Callable[[Fields, str, Notes | None], str]
+_PDF_CHARS_PER_TOKEN = 16  # so much of a PDF overfills the context, even if it is all tables
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +42,8 @@ class EntryModel:
     spec: ModelSpec
     pictures: RequestPictures = field(default_factory=RequestPictures)
     embedder: EmbedderSpec | None = None
+    tenant: str = ""
+    pdfs: PdfService = field(default_factory=PdfService)
 
 
 def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
@@ -50,9 +51,8 @@ def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
         return None
-    return EntryModel(
-        text, spec, RequestPictures(node.vision if sees(node) else None, tenant_key(tenant)), node.embedder()
-    )
+    pictures = RequestPictures(node.vision if sees(node) else None, tenant_key(tenant))
+    return EntryModel(text, spec, pictures, node.embedder(), tenant)
 
 
 def sees(node: ApiModel) -> bool:
@@ -129,7 +129,9 @@ async def chat_prompt(
 
     ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer has room.
     """
-    messages, context = read_messages(fields.get("messages"), notes, owner.pictures), owner.spec.context
+    context = owner.spec.context
+    read_pdf = partial(owner.pdfs.text, owner.tenant, _PDF_CHARS_PER_TOKEN * context)
+    messages = await read_messages(fields.get("messages"), notes or Notes(strict=True), owner.pictures, read_pdf)
     tools = read_tools(fields).tools
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
@@ -172,8 +174,8 @@ async def _prompt(
         try:
             return await render(native_turns(messages, form), {**variables, "tools": tools or None})
         except CallerError as error:
-            # Hermes' own template fails on nested schemas. Described tools lead to the same calls.
-            if form != HERMES or isinstance(error, ContextLengthExceeded):
+            # Hermes' own template fails on nested schemas, and SmolLM3's may drop tools. Described ones lead to the same calls.
+            if form not in (HERMES, SMOLLM3) or isinstance(error, ContextLengthExceeded):
                 raise
     return await render(described_turns(messages, tools), variables)
 
@@ -184,76 +186,6 @@ def is_continued(fields: Fields) -> bool:
         case [*_, {"role": "assistant"} as last]:
             return fields.flag("prefill_assistant") and not last.get("tool_calls")
     return False
-
-
-def read_messages(value: object, notes: Notes | None, pictures: RequestPictures) -> list[Mapping[str, Any]]:
-    """Chat messages with their content as plain text. Raises CallerError, also for other parts without ``notes``."""
-    if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
-        raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
-    check_call_count(value)
-    names: dict[str, str] = {}
-    if notes is not None:
-        notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
-    roles = [item.get("role") if isinstance(item, dict) else None for item in value]
-    # Some agents show a tool's picture in a message of the user, right behind the result.
-    question = len(value) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
-    return [
-        _message(item, f"messages[{at}]", names, notes, partial(pictures.mark, role=str(role), asked=at == question))
-        for at, (item, role) in enumerate(zip(value, roles, strict=True))
-    ]
-
-
-def _message(item: object, param: str, names: dict[str, str], notes: Notes | None, mark: _Mark) -> Mapping[str, Any]:
-    """``names`` collects the tool of each call id, for templates that name it beside its result."""
-    if not isinstance(item, dict):
-        raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
-    role = item.get("role")
-    if role == "function" or item.get("function_call"):
-        raise UnsupportedParameter(f"{param}: functions are not supported; use tools", param=param)
-    if role not in ROLES:
-        raise CallerError(f"{param}.role must be one of {', '.join(ROLES)}, not {shown(role)}", param=f"{param}.role")
-    content = item.get("content")
-    if content is None and role in ("assistant", "tool"):
-        content = ""
-    message: dict[str, Any] = {"role": role, "content": _content(content, f"{param}.content", notes, mark)}
-    reasoning = item.get("reasoning_content") or item.get("reasoning")  # of an earlier answer; some templates repeat it
-    if role == "assistant" and isinstance(reasoning, str):
-        message["reasoning_content"] = reasoning.encode("utf-8", "replace").decode()
-    fields = Fields(item, f"{param}.")
-    if item.get("tool_calls"):
-        if role != "assistant":
-            raise CallerError(f"{param}.tool_calls needs the role assistant", param=f"{param}.tool_calls")
-        message["tool_calls"] = read_calls(fields)
-        names.update({call["id"]: call["function"]["name"] for call in message["tool_calls"]})
-    if role == "tool":
-        call_id = fields.text("tool_call_id")
-        message.update(tool_call_id=call_id, name=fields.text("name") or names.get(call_id, ""))
-    return message
-
-
-def _content(content: object, param: str, notes: Notes | None, mark: _Mark) -> str:
-    """A string, or a list of parts, each on a line of its own. A picture adjoins its neighbours, as in llama-server."""
-    if not isinstance(content, list):
-        return checked_text(content, param)
-    texts = []
-    after_text = False
-    for index, part in enumerate(content):
-        name = f"{param}[{index}]"
-        if not isinstance(part, dict):
-            raise CallerError(f"{name} must be an object with a type, not {shown(part)}", param=name)
-        kind = part.get("type")
-        texts.append("\n" if after_text and kind not in PICTURE_KINDS else "")
-        after_text = kind not in PICTURE_KINDS
-        if kind in PICTURE_KINDS:
-            texts.append(mark(Fields(part, f"{name}."), name, notes))
-        elif kind in ("text", "input_text", "output_text", "refusal"):
-            key = "refusal" if kind == "refusal" else "text"
-            texts.append(checked_text(part.get(key), f"{name}.{key}"))
-        elif notes is not None:
-            texts.append(notes.instead_of(Fields(part, f"{name}.")))
-        else:
-            raise UnsupportedParameter(f"{name}: only text parts are supported, not {shown(kind)}", param=name)
-    return "".join(texts)
 
 
 def with_room(max_tokens: int | None, room: int) -> int:

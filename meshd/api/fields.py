@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 from meshd.errors import CallerError
 
@@ -36,6 +36,10 @@ MAX_FIELDS: Final = 1 << 14  # of one object
 MAX_FRACTIONS: Final = 1 << 14  # numbers that are not whole; writing one again costs as much as twenty token ids
 _MAX_DIGITS: Final = 400  # more than a float has; the time to convert an integer grows with the square of its digits
 _DIGITS_AS_ZEROS: Final = bytes.maketrans(b"123456789", b"0" * 9)
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
+_MAY_SPELL_SURROGATE: Final = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")  # escaped, raw, or in UTF-16
+
+_T = TypeVar("_T")
 
 
 def parsed_bytes(body: bytes) -> int:
@@ -65,7 +69,13 @@ def read_json(body: bytes) -> Fields:
     if not isinstance(document, dict):
         raise CallerError("the body must be a JSON object")
     _check_shape(document)
-    return Fields(document)
+    return Fields(well_formed(document) if _MAY_SPELL_SURROGATE.search(body) else document)
+
+
+def well_formed(value: _T) -> _T:
+    """A JSON value with U+FFFD for each half of a surrogate pair. JavaScript makes those when it cuts a string."""
+    text, replaced = _SURROGATE.subn("\ufffd", json.dumps(value, ensure_ascii=False))
+    return cast(_T, json.loads(text)) if replaced else value
 
 
 def _fraction(counter: Iterator[int], text: str) -> float:
@@ -113,13 +123,9 @@ def shown(value: object) -> str:
 
 
 def checked_text(value: object, param: str) -> str:
-    """A string that can be written as UTF-8."""
+    """The value, if it is a string."""
     if not isinstance(value, str):
         raise CallerError(f"{param} must be a string, not {shown(value)}", param=param)
-    try:
-        value.encode("utf-8")
-    except UnicodeEncodeError:
-        raise CallerError(f"{param} holds half of a surrogate pair, which is no character", param=param) from None
     return value
 
 
@@ -149,8 +155,8 @@ class Fields:
         return Fields({**self._document, **changes}, self._prefix)
 
     def encoded(self) -> bytes:
-        """The object as a body. Unlike `dump_json` it keeps lone surrogates, so that its reader can refuse them by name."""
-        return json.dumps(self._document, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "backslashreplace")
+        """The object as a body. Unlike `dump_json` it keeps overflowed numbers, so that its reader refuses them."""
+        return json.dumps(self._document, ensure_ascii=False, separators=(",", ":")).encode()
 
     def param(self, name: str) -> str:
         """The name as errors spell it."""

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from meshd.api.budget import Budget
-from meshd.api.fields import ESCAPED_MARK, Fields, parsed_bytes, read_json
+from meshd.api.fields import ESCAPED_MARK, Fields, parsed_bytes, read_json, well_formed
 from meshd.api.message import Request
 from meshd.errors import CallerError
 from meshd.vocabulary import MB
@@ -78,9 +78,10 @@ async def read_body(body: bytes) -> Fields:
         return fields
     for run in runs:
         try:
-            texts.append(json.loads(b'"%b"' % bytes(run)))
+            text = json.loads(b'"%b"' % bytes(run))
         except json.JSONDecodeError as error:
             raise CallerError(f"the body is not JSON: {error.msg} in a long string") from None
+        texts.append(text if text.isascii() else well_formed(text))
         await trio.lowlevel.checkpoint()
 
     def restored(value: Any) -> Any:

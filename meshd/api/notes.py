@@ -6,54 +6,54 @@ A client sends its whole history with every turn, so refusing a block of it woul
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, TypeVar
 
-from meshd.api.fields import Fields, shown
+from meshd.api.fields import Fields
 from meshd.api.message import Headers
-from meshd.errors import CallerError, UnsupportedParameter
+from meshd.errors import UnsupportedParameter
 
-PICTURE_KINDS: Final = ("image_url", "input_image", "image")  # of OpenAI's chat, its Responses, and Anthropic
-ORIGIN: Final = "meshd_param"  # in a picture that a dialect has passed on: its place as the client spells it
-_MEDIA: Final = re.compile(r"image|audio|video|file|document")
-_KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
+MEDIA_KIND: Final = re.compile(r"image|audio|video|file|document")
 _MAX_NAMES: Final = 16  # in a header
+
+_T = TypeVar("_T")
 
 
 class Notes:
     """Makes the notes of one request, and collects their names for ``X-Mesh-Ignored``.
 
-    A sound or a file is refused unless the conversation is ``under_way``. A first question is about it, and has no history to
-    lose. Pictures have rules of their own (`pictures.py`).
+    A sound or a file that cannot be read is refused unless the conversation is ``under_way``. A first question is about it,
+    and has no history to lose. A malformed block is refused unless it is ``in_history``. Pictures have rules of their own
+    (`pictures.py`). ``strict`` notes refuse everything: they are for a route that cannot name what it has left out.
     """
 
-    def __init__(self, *, under_way: bool = False) -> None:
+    def __init__(self, *, under_way: bool = False, strict: bool = False) -> None:
         self.under_way = under_way
+        self.strict = strict
+        self.in_history = False
         self._names: dict[str, None] = {}
 
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(self._names)
 
+    def each_turn(self, turns: Sequence[_T]) -> Iterator[tuple[int, _T]]:
+        """`enumerate`, which keeps ``in_history`` true for all turns but the last."""
+        for at, turn in enumerate(turns):
+            self.in_history = self.under_way and not self.strict and at < len(turns) - 1
+            yield at, turn
+
     def name(self, ignored: str) -> None:
         """Record something that the model does not get."""
         if len(self._names) < _MAX_NAMES:
             self._names[ignored] = None
 
-    def instead_of(self, block: Fields) -> str:
-        """The note for a block with a ``type``. Raises CallerError."""
-        kind, param = block.get("type"), block.param("type")
-        if not isinstance(kind, str) or not _KIND.fullmatch(kind):
-            raise CallerError(f"{param} must name a type, not {shown(kind)}", param=param)
-        note = self.for_kind(kind, param.removesuffix(".type"))
-        return f"[The tool {block.text('tool_name')} is available.]" if kind == "tool_reference" else note
-
-    def for_kind(self, kind: str, param: str) -> str:
+    def for_kind(self, kind: str, param: str, why: str = "this model reads only text") -> str:
         """The note for a block of this kind at ``param``. Raises UnsupportedParameter."""
-        if not self.under_way and _MEDIA.search(kind):
-            raise UnsupportedParameter(f"{param}: only text and pictures are supported, not {shown(kind)}", param=param)
+        if self.strict or (not self.under_way and MEDIA_KIND.search(kind)):
+            raise UnsupportedParameter(f"{param}: this {kind} cannot be read: {why}", param=param)
         self.name(f"content.{kind}")
-        return f"[{kind} left out: this model reads only text]"
+        return f"[{kind} left out: {why}]"
 
 
 def ignored_headers(names: Sequence[str]) -> Headers:

@@ -243,7 +243,7 @@ _KNOWN: Final = frozenset(
         "add_special",
         "parse_special",
     }
-    | {"tokens", "route", "kv", "drafts", "deadline_ms", "digest", "resume"}
+    | {"tokens", "route", "kv", "drafts", "deadline_ms", "wait", "digest", "resume"}
     | _INERT
     # settings of samplers that are refused or named when they are switched on
     | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}

@@ -5,11 +5,9 @@ A file is untrusted, so this process does nothing else, has little memory, and i
 
 from __future__ import annotations
 
-import io
 import json
-import logging
 import sys
-import unicodedata
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
@@ -18,77 +16,77 @@ from meshd import system
 from meshd.errors import CallerError
 
 if TYPE_CHECKING:
-    from pypdf import PageObject, PdfReader
+    from meshd.api.pdf_pages import Page
 
+FAILED: Final = 1  # the exit status of Python after an exception
 REFUSED: Final = 3  # the exit status when the output says what is wrong with the request
 MAX_CHARS: Final = 2_000_000
 _MEMORY_BYTES: Final = 512 << 20
 _NICE: Final = 5  # running answers come first
-# Typesetters join letters such as "fi" into one sign, which a model would read as a rare token.
-_PLAIN: Final = {code: unicodedata.normalize("NFKC", chr(code)) for code in range(0xFB00, 0xFB07)} | {0: ""}
+_MOST_UNKNOWN: Final = 0.3  # of all glyphs; formulas and bullets stay far below
+_CURE: Final = "run text recognition (OCR) on it, or send pictures"
 
 
-class _Asked(msgspec.Struct):
+class PdfText(msgspec.Struct):
+    """The reader's output."""
+
+    pages: list[str]
+    total_pages: int
+
+
+class PdfRequest(msgspec.Struct):
+    """The reader's input."""
+
     data: bytes
     max_chars: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHARS)] = MAX_CHARS
 
 
-def read_untrusted(body: bytes) -> dict[str, Any]:
-    """The text of each page until ``max_chars`` is reached, and the number of all pages. Raises CallerError."""
-    from pypdf import PdfReader  # noqa: PLC0415 - not for the daemon
+def is_pdf(data: bytes) -> bool:
+    """Viewers allow some bytes before the header."""
+    return b"%PDF-" in data[:1024]
 
+
+def read_untrusted(body: bytes) -> dict[str, Any]:
+    """A `PdfText`: the text of each page until ``max_chars`` is reached, and the number of all pages. Raises CallerError."""
     try:
-        asked = msgspec.json.decode(body, type=_Asked)
+        asked = msgspec.json.decode(body, type=PdfRequest)
     except (ValueError, RecursionError) as error:
         raise CallerError(f'the body must be {{"data": the PDF in base64}}: {error}') from None
-    if b"%PDF-" not in asked.data[:1024]:
+    if not is_pdf(asked.data):
         raise CallerError("the file is no PDF")
     try:
-        pages, total = _pages(PdfReader(io.BytesIO(asked.data)), asked.max_chars)
-    except CallerError:
-        raise
+        pages, total = _pages(asked)
     except MemoryError:
         raise CallerError("the PDF takes too much memory to read") from None
-    except Exception as error:  # noqa: BLE001 - a damaged file raises errors of any kind
-        raise CallerError(f"the PDF is cut off or damaged: {str(error)[:200]}") from None
-    if not any(pages):
-        raise CallerError("the PDF has no text, as with a scan: run text recognition (OCR) on it, or send pictures")
-    return {"pages": pages, "total_pages": total}
+    except (ValueError, OverflowError):  # such as a place that is no number
+        raise CallerError("the PDF is cut off or damaged") from None
+    if not any(page.text for page in pages):
+        raise CallerError(f"the PDF has no text, as with a scan: {_CURE}")
+    if sum(page.unknown for page in pages) > _MOST_UNKNOWN * sum(page.glyphs for page in pages):
+        raise CallerError(
+            f"the PDF's fonts do not say which letters they draw, so it has no text, as with a scan: {_CURE}"
+        )
+    return {"pages": [page.text[:MAX_CHARS] for page in pages], "total_pages": total}
 
 
-def _pages(reader: PdfReader, max_chars: int) -> tuple[list[str], int]:
-    if reader.is_encrypted and not reader.decrypt(""):  # files that only forbid changes open without a password
-        raise CallerError("the PDF needs a password: save a copy without one")
-    pages, left = [], max_chars
-    for page in reader.pages:
-        text = "\n".join([page.extract_text().strip(), *_filled_in(page)])
-        text = text.translate(_PLAIN).encode(errors="replace").decode().strip()
-        pages.append(text[:MAX_CHARS])
-        if (left := left - len(text)) <= 0:
-            break
-    return pages, len(reader.pages)
-
-
-def _filled_in(page: PageObject) -> list[str]:
-    """A line for each field of a form that has a value. Those are no part of the page's text."""
-    lines = []
-    for annotation in page.annotations or ():
-        if isinstance(widget := annotation.get_object(), dict) and widget.get("/Subtype") == "/Widget":
-            field: Any = widget if "/T" in widget or "/Parent" not in widget else widget["/Parent"]
-            known = {
-                key: field[key] for key in ("/TU", "/T", "/V") if key in field
-            }  # `get` would not follow references
-            values = value if isinstance(value := known.get("/V"), list) else [value]
-            if chosen := [
-                each.removeprefix("/") for each in values if isinstance(each, str) and each not in ("", "/Off")
-            ]:
-                lines.append(f"{known.get('/TU') or known.get('/T', '')}: {', '.join(chosen)}")
-    return list(dict.fromkeys(lines))  # each button of a group has the group's value
+def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
+    try:
+        from meshd.api.pdf_pages import Document  # noqa: PLC0415 - not for the daemon
+    except ImportError:  # a few platforms have no wheel
+        raise CallerError("this device cannot read PDFs without PDFium: pip install pypdfium2") from None
+    pages = []
+    chars_left = asked.max_chars
+    with closing(Document(asked.data)) as document:
+        for index in range(len(document)):
+            pages.append(document.page(index))
+            chars_left -= len(pages[-1].text)
+            if chars_left <= 0:
+                break
+        return pages, len(document)
 
 
 def main() -> int:
     """Return the exit status."""
-    logging.disable()  # pypdf warns of every flaw that it steps over
     system.lower_priority(_NICE)
     system.limit_memory(_MEMORY_BYTES)
     try:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from meshd.api.fields import Fields, checked_text, read_json, shown
+from meshd.api.fields import Fields, read_json, shown
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.grammar import Subgrammar
 from meshd.inference.text.tool_formats import TOOL_NAME
@@ -107,16 +107,16 @@ def read_calls(message: Fields) -> list[Mapping[str, Any]]:
 
 
 def _call(function: Fields) -> Mapping[str, Any]:
-    arguments, param = function.get("arguments") or {}, function.param("arguments")
-    if not isinstance(arguments, dict):
-        text = checked_text(arguments, param)
-        try:
-            arguments = read_json(text.encode()).document
-            _check_packs(arguments, param)
-        except CallerError:  # agents send a model's damaged call back with the error, for another try
-            arguments = {"invalid_json": text}
-    _check_packs(arguments, param)
-    return {"name": _name(function), "arguments": arguments}
+    """Agents send a model's damaged call back with the error, for another try. So no call is refused."""
+    given = function.get("arguments") or {}
+    text = given if isinstance(given, str) else json.dumps(given, ensure_ascii=False)
+    try:
+        arguments = read_json(text.encode()).document
+        _check_packs(arguments, function.param("arguments"))
+    except CallerError:
+        arguments = {"invalid_json": text}
+    name = "_".join(TOOL_NAME.findall(function.text("name")[:128]))
+    return {"name": name or "unnamed", "arguments": arguments}
 
 
 def _function(holder: Fields) -> Fields:
@@ -137,4 +137,4 @@ def _check_packs(value: object, param: str) -> None:
     try:
         pack(value)
     except (ValueError, OverflowError):
-        raise CallerError(f"{param} holds an integer beyond 64 bits or half a surrogate pair", param=param) from None
+        raise CallerError(f"{param} holds an integer beyond 64 bits", param=param) from None

@@ -263,7 +263,6 @@ def test_a_wrong_value_is_400_and_names_its_parameter(body: dict[str, Any], para
         b"\xff\xfe",
         b"[" * 100_000,
         b'{"prompt": "hi", "temperature": NaN}',
-        b'{"prompt": "\\ud800"}',
         b'{"prompt": "hi", "max_tokens": ' + b"9" * 5000 + b"}",
     ],
 )

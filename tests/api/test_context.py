@@ -43,4 +43,4 @@ def test_a_full_context_is_told_in_words_that_agents_know(path, size, stream):
     with client(Rig()) as http:
         refused = http.post(path, json=asked | {"stream": stream})
     assert refused.status_code == 400
-    assert refused.text.count("prompt is too long") == refused.text.count("exceeds the available context size") == 1
+    assert "prompt is too long: it exceeds the available context size" in refused.text

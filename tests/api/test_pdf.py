@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.api import pdf as route
 from meshd.api.pdf_reader import read_untrusted
 from meshd.errors import CallerError
-from tests.api.pdfs import form, pdf
+from tests.api.pdfs import box, drawn, form, pdf
 from tests.api.rig import Rig, client
 
 THREE = pdf("one\ntwo", "", "\xaene")  # \xae is the sign "fi"
@@ -31,6 +31,56 @@ def test_what_was_filled_into_a_form_is_read():
     assert read_untrusted(body(filled))["pages"] == ["Lease\nTenant: Zoë\nPets: Yes"]
 
 
+def text_of(data):
+    (page,) = read_untrusted(body(data))["pages"]
+    return page
+
+
+@pytest.mark.parametrize(
+    ("from_left", "read"),
+    [
+        (f".12 {'מרציף'[::-1]} 9 {'המעבורת יוצאת בשעה'[::-1]}", "המעבורת יוצאת בשעה 9 מרציף 12."),
+        (f"({'כולל מס'[::-1]}) Ferry Lines 4.50 {'באתר'[::-1]}", "באתר Ferry Lines 4.50 (כולל מס)"),
+        (f"Say {'שלום עולם'[::-1]} to all", "Say שלום עולם to all"),
+        ("%50 \ufee1\ufefc\ufeb3", "سلام 50%"),  # the shapes of letters, and one sign for two of them
+        (("م", "لا", "س"), "سلام"),
+    ],
+    ids=["hebrew", "mixed", "quoted", "shapes", "ligature"],
+)
+def test_scripts_from_the_right_are_read_in_their_order(from_left, read):
+    assert text_of(drawn((50, 700, from_left))) == read
+
+
+def test_what_was_typed_onto_a_form_stands_beside_its_label():
+    printed = [(50, 700, "Name:"), (300, 700, "Amount:"), (50, 670, "Town:"), (50, 600, "Thanks")]
+    typed = [
+        box("FreeText", 350, 700, Contents="120"),
+        box("FreeText", 78, 701, Contents="Zoë\rLund"),
+        box("Widget", 100, 670, T="f1", V="Oslo"),
+        box("Widget", 50, 635, T="Phone", V="555"),
+    ]
+    lines = [" ".join(line.split()) for line in text_of(drawn(*printed, boxes=typed)).splitlines()]
+    assert lines == ["Name: Zoë Lund Amount: 120", "Town: Oslo", "Phone: 555", "Thanks"]
+
+
+@pytest.mark.parametrize("order", [lambda cell: -cell[1], lambda cell: cell[0]], ids=["rows", "columns"])
+def test_a_table_keeps_its_columns(order):
+    head = [(50, 700, "Item"), (110, 700, "Debit"), (170, 700, "Credit")]
+    rows = [(50, 680, "Rope"), (122, 680, "120"), (50, 660, "Refund"), (194, 660, "45")]
+    titles, rope, refund = text_of(drawn(*sorted(head + rows, key=order))).splitlines()
+    assert [line.split() for line in (titles, rope, refund)] == [
+        ["Item", "Debit", "Credit"],
+        ["Rope", "120"],
+        ["Refund", "45"],
+    ]
+    assert titles.index("Debit") <= rope.index("120") < titles.index("Credit") <= refund.index("45")
+
+
+def test_columns_of_prose_are_read_one_after_the_other():
+    lines = [(x, y, f"the words of a line at {x} and {y}") for x in (50, 300) for y in (700, 686)]
+    assert text_of(drawn(*lines)).splitlines() == [text for *_, text in lines]
+
+
 def test_a_file_that_only_forbids_changes_is_read():
     assert read_untrusted(body(pdf("text", password="")))["pages"] == ["text"]
 
@@ -39,13 +89,14 @@ def test_a_file_that_only_forbids_changes_is_read():
     ("asked", "why"),
     [
         (body(pdf("", "")), "has no text, as with a scan"),
+        (body(drawn((50, 700, "secret words"), mapped=False)), "do not say which letters they draw"),
         (body(pdf("text", password="secret")), "needs a password"),
         (body(THREE[:200]), "cut off or damaged"),
         (body(b"<html>"), "is no PDF"),
         (body(THREE, max_chars=0), "max_chars"),
         (THREE, "the PDF in base64"),
     ],
-    ids=["scan", "password", "cut", "html", "limit", "bare"],
+    ids=["scan", "unmapped", "password", "cut", "html", "limit", "bare"],
 )
 def test_a_refusal_names_the_cause(asked, why):
     with pytest.raises(CallerError, match=why):

@@ -12,6 +12,7 @@ from typing import Any
 import jsonschema
 import pytest
 
+from meshd.errors import CallerError
 from meshd.inference.engine import Constraint
 from meshd.inference.text import tool_formats
 from meshd.inference.text.detokenize import Detokenizer
@@ -24,6 +25,7 @@ from meshd.inference.text.tool_formats import (
     LLAMA,
     MARKUP,
     MISTRAL,
+    SMOLLM3,
     THINK_TAGS,
     ToolFormat,
     described_turns,
@@ -406,3 +408,15 @@ def test_a_template_that_drops_the_tools_has_no_format(tmp_path: Path) -> None:
     assert model.find_facts().tools == MISTRAL
     assert "lookup" in model.decode(model.chat(TALK, {"tools": [{"name": "lookup"}]}))
     assert b"".join(map(model.piece, model.encode(CITY))) == CITY.encode()
+
+
+def test_a_template_that_describes_tools_but_drops_calls_keeps_its_own_text(tmp_path: Path) -> None:
+    described = '<tools>{{ xml_tools }}</tools> Answer so:\n<tool_call>\n{"name": <function-name>}'
+    shown = "{% if xml_tools and '/bare' not in messages[0].content %}" + described + "{% endif %}"
+    model = TextModel(byte_level(tmp_path, template=shown + "{% for m in messages %}{{ m.content }}{% endfor %}"))
+    form = model.find_facts().tools
+    assert form == SMOLLM3
+    written = native_turns(TALK, form)
+    assert [call.name for call in parsed(form, [written[1]["content"].encode()]).calls] == ["a", "b"]
+    with pytest.raises(CallerError, match="leaves out the tools"):
+        model.chat([{"role": "user", "content": "/bare"}], {"tools": [{"function": {"name": "a"}}]})

@@ -6,8 +6,10 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from meshd.api.blocks import read_block, read_images
 from meshd.api.dialects.reply import BlockKind, Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
+    MAX_ITEMS,
     SAMPLING_FIELDS,
     TEMPLATE_FIELDS,
     Translation,
@@ -19,7 +21,6 @@ from meshd.api.dialects.request import (
     joined_parts,
     mapping,
     objects,
-    part_of,
     plain_text,
     present,
     refuse,
@@ -46,7 +47,6 @@ _ERROR_TYPES: Final = {
 }
 # Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
 _BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
-_TOO_LONG: Final = "prompt is too long"  # agents shorten their history when they find these words
 _NO_THINKING: Final = {"enable_thinking": False, "thinking": False}  # variables of chat templates
 _ERROR: Final = {"type": "text", "text": "Error:"}
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
@@ -59,10 +59,9 @@ _DELTAS: Final = {
 
 def _error(error: Json, status: int) -> Json:
     kind = _ERROR_TYPES.get(status, "invalid_request_error" if status < 500 else "api_error")
-    message = str(error.get("message"))
-    if error.get("code") == "context_length_exceeded" and _TOO_LONG not in message:  # from a released entry
-        message = f"{_TOO_LONG}: {message}"
-    return {"type": "error", "error": {"type": kind, "message": message}}
+    # Agents shorten their history when they find Anthropic's wording.
+    prefix = "prompt is too long: " if error.get("code") == "context_length_exceeded" else ""
+    return {"type": "error", "error": {"type": kind, "message": f"{prefix}{error.get('message')}"}}
 
 
 ERRORS: Final = ErrorFormat(_error, lambda error, status: named_event(_error(error, status)))
@@ -94,7 +93,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
     refuse(fields, "the client has to run its tools", "mcp_servers", "container")
     given = objects(fields, "messages")
     notes = Notes(under_way=is_under_way(given))
-    turns = [message for turn in given for message in _turn(turn, notes)]
+    turns = [message for _, turn in notes.each_turn(given) for message in _turn(turn, notes)]
     if not turns:
         raise invalid(fields, "messages", "a list of at least one message")
     body = (
@@ -102,7 +101,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         | continuing(turns)
         | _tool_choice(fields)
         | present(
-            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", notes, "text"))), *turns],
+            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", notes))), *turns],
             tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
             thinking=mapping(fields, "thinking"),
             reasoning_effort=fields.object("output_config").text("effort") or None,
@@ -116,7 +115,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
 def _wants_thinking(fields: Fields) -> bool:
     """In this dialect a model thinks only if it is asked to."""
     if fields.given("thinking"):
-        return fields.object("thinking").get("type") != "disabled"
+        return bool(fields.object("thinking").get("type") != "disabled")
     variables = fields.object("chat_template_kwargs")
     switches = (*_NO_THINKING, *BUDGET_PARAMETERS)
     is_switched_on = any(holder.get(name) for holder in (fields, variables) for name in switches)
@@ -126,34 +125,41 @@ def _wants_thinking(fields: Fields) -> bool:
 def _turn(turn: Fields, notes: Notes) -> list[Json]:
     """Return a turn's messages: one for each tool result, then the rest."""
     role = required(turn, "role", "user", "assistant", "system")
-    if isinstance(turn.get("content"), str):
-        return [{"role": role, "content": turn.text("content")}]
-    if not isinstance(turn.get("content"), list):
+    content = turn.get("content")
+    if not isinstance(content, str | list) and not notes.in_history:
         raise invalid(turn, "content", "a string or a list of blocks")
-    texts: list[str | Json] = []
+    if not isinstance(content, list):
+        return [{"role": role, "content": content_of(turn, "content", notes)}]
+    if len(content) > MAX_ITEMS:
+        raise invalid(turn, "content", f"a list of at most {MAX_ITEMS} blocks")
+    parts = read_images(turn)
     thoughts, calls, results = [], [], []
-    for block in objects(turn, "content"):
+    for at, given in enumerate(content):
+        param = turn.param(f"content[{at}]")
+        block = Fields(given if isinstance(given, dict) else {}, f"{param}.")
         match role, block.get("type"):
-            case _, "text":
-                texts.append(block.text("text"))
             case "assistant", "thinking" | "redacted_thinking":
-                thoughts.append(block.text("thinking"))
+                thoughts.append(plain_text(block, "thinking", notes))
             case "assistant", "tool_use":
-                calls.append(tool_call(required(block, "id"), required(block, "name"), mapping(block, "input") or {}))
+                calls.append(tool_call(block.text("id"), block.text("name"), block.get("input") or {}))
             case "user", "tool_result":
                 notes.under_way = True
-                content = content_of(block, "content", notes, "text")
-                if block.flag("is_error"):
-                    content = f"Error: {content}" if isinstance(content, str) else [_ERROR, *content]
-                results.append({"role": "tool", "tool_call_id": required(block, "tool_use_id"), "content": content})
-            case _, "thinking" | "redacted_thinking" | "tool_use" | "tool_result":
+                results.append(_result(block, notes))
+            case _, "thinking" | "redacted_thinking" | "tool_use" | "tool_result" if not notes.in_history:
                 raise unsupported(block, "type", "send text, a user's tool_result, an assistant's thinking or tool_use")
             case _:
-                texts.append(part_of(block, notes))
-    if results and not texts:
+                parts += read_block(given, param, notes)
+    if results and not parts:
         return results
     more = present(reasoning_content="".join(thoughts) or None, tool_calls=calls or None)
-    return [*results, {"role": role, "content": joined_parts(texts), **more}]
+    return [*results, {"role": role, "content": joined_parts(parts), **more}]
+
+
+def _result(block: Fields, notes: Notes) -> Json:
+    content = content_of(block, "content", notes)
+    if block.flag("is_error"):
+        content = f"Error: {content}" if isinstance(content, str) else [_ERROR, *content]
+    return {"role": "tool", "tool_call_id": block.text("tool_use_id"), "content": content}
 
 
 def _tool(tool: Fields) -> Json:

@@ -6,9 +6,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from meshd.api.blocks import read_images
+from meshd.api.dialects.ollama_context import as_context, read_context, with_system
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
 from meshd.api.dialects.request import (
     Translation,
+    content_of,
     continuing,
     copied,
     function_tool,
@@ -21,12 +24,11 @@ from meshd.api.dialects.request import (
     required,
     schema_format,
     streaming,
-    system_message,
     tool_call,
 )
 from meshd.api.fields import Fields
 from meshd.api.message import dump_json
-from meshd.api.notes import ORIGIN
+from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import BUDGET_PARAMETERS, MAX_TOKENS
 from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.tools import check_call_count
@@ -65,16 +67,16 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     functions = [tool.object("function") for tool in objects(fields, "tools")]
     tools = [function_tool(required(each, "name"), each, _parameters(each)) for each in functions]
     check_call_count(fields.get("messages"))
-    messages = _messages(objects(fields, "messages"))
+    notes = Notes()
+    messages = _messages(objects(fields, "messages"), notes)
     body = _settings(fields) | present(messages=messages, tools=tools or None) | continuing(messages)
     body["truncate"] = fields.flag("truncate", default=True)
-    return Translation(body, encoder, _NAMES) if messages else encoder.loaded()
+    return Translation(body, encoder, _NAMES, notes.names) if messages else encoder.loaded()
 
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     """Translate ``POST /api/generate``; one that is ``raw`` or has a ``suffix`` becomes a text completion. Raises CallerError."""
     refuse(fields, "format the prompt yourself and set raw", "template")
-    refuse(fields, "send the conversation to /api/chat", "context")
     encoder = LineEncoder(stamp, chat=False)
     body, prompt, suffix = _settings(fields), fields.text("prompt"), fields.text("suffix")
     if not prompt and not suffix and not fields.get("images"):
@@ -82,10 +84,15 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     if suffix or fields.flag("raw"):
         refuse(fields, "leave out raw and suffix, or use /v1/completions", "logprobs")
         refuse(fields, "a picture needs the chat template, so leave out raw and suffix", "images")
+        refuse(fields, "it needs the chat template, so leave out raw and suffix", "context")
         body.pop("logprobs", None)
         body |= present(prompt=prompt, suffix=suffix or None)
         return Translation({"max_tokens": MAX_TOKENS, **body}, encoder, _NAMES)
-    messages = [*system_message(fields.text("system")), {"role": "user", "content": _with_images(fields, prompt)}]
+    earlier = with_system(read_context(fields), fields.text("system"))
+    encoder.conversation = [*earlier, {"role": "user", "content": prompt}]
+    messages = [*earlier, {"role": "user", "content": joined_parts([*read_images(fields), prompt])}]
+    if fields.get("context"):
+        body["truncate"] = fields.flag("truncate", default=True)
     return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
 
 
@@ -121,14 +128,15 @@ def _settings(fields: Fields) -> Json:
     return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
 
 
-def _messages(turns: Sequence[Fields]) -> list[Json]:
+def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
     """Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool."""
     messages = []
     unanswered: dict[str, str] = {}  # id: tool
     turns = [turn.replaced({"role": turn.text("role").lower()}) for turn in turns]
-    for number, turn in enumerate(turns):
+    notes.under_way = is_under_way(turns)
+    for number, turn in notes.each_turn(turns):
         role = required(turn, "role", "system", "user", "assistant", "tool")
-        content = _with_images(turn, turn.text("content"))
+        content = content_of(turn, "content", notes)
         message = present(role=role, content=content, reasoning_content=turn.text("thinking") or None)
         made = objects(turn, "tool_calls", _MAX_CALLS)
         if calls := [_call(call, f"c{number:04}{at:04}") for at, call in enumerate(made)]:
@@ -143,18 +151,9 @@ def _messages(turns: Sequence[Fields]) -> list[Json]:
     return messages
 
 
-def _with_images(fields: Fields, text: str) -> str | list[Json]:
-    """Ollama puts a message's pictures before its text."""
-    images, param = fields.get("images") or [], fields.param("images")
-    if not isinstance(images, list) or not all(isinstance(image, str) for image in images):
-        raise invalid(fields, "images", "a list of pictures in base64")
-    parts = [{"type": "image", "source": {"data": image}, ORIGIN: f"{param}[{at}]"} for at, image in enumerate(images)]
-    return joined_parts([*parts, text])
-
-
 def _call(call: Fields, default_id: str) -> Json:
     function = call.object("function")
-    return tool_call(call.text("id") or default_id, required(function, "name"), mapping(function, "arguments") or {})
+    return tool_call(call.text("id") or default_id, function.text("name"), function.get("arguments") or {})
 
 
 # --- answers ----------------------------------------------------------------------------------------------------------
@@ -169,6 +168,7 @@ class LineEncoder(ReplyEncoder):
     def __init__(self, stamp: ReplyStamp, *, chat: bool) -> None:
         super().__init__(stamp)
         self._chat = chat
+        self.conversation: list[Json] = []  # of /api/generate, for its ``context``
 
     def frame(self, event: Json) -> bytes:
         return dump_json(event) + b"\n"
@@ -232,7 +232,14 @@ class LineEncoder(ReplyEncoder):
             eval_count=self.usage.completion_tokens,
             eval_duration=_nanoseconds(self.total_s - self.first_s),
             logprobs=logprobs or None,
+            context=self._context(),
         )
+
+    def _context(self) -> list[int] | None:
+        if not self.conversation:
+            return None
+        text = "".join(block.text for block in self.blocks if block.kind == "text")
+        return as_context([*self.conversation, {"role": "assistant", "content": text}])
 
 
 def _calls(blocks: Sequence[ReplyBlock]) -> list[Json]:

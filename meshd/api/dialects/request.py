@@ -8,11 +8,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Any, Final
 
+from meshd.api.blocks import Attachment, Part, read_content, read_images
 from meshd.api.dialects.reply import Json, ReplyEncoder
 from meshd.api.fields import Fields, shown
-from meshd.api.notes import ORIGIN, PICTURE_KINDS, Notes
+from meshd.api.notes import Notes
 from meshd.api.parameters import BUDGET_PARAMETERS
 from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
@@ -90,44 +92,32 @@ def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
     return fields.objects(name, most)
 
 
-def plain_text(fields: Fields, name: str, notes: Notes, *kinds: str) -> str:
-    """Return a string, or a list of text blocks of the given types as paragraphs. Other blocks become notes."""
-    if not isinstance(fields.get(name), list):
-        return fields.text(name)
-    return "\n\n".join(_text_of(block, notes, kinds) for block in objects(fields, name))
+def plain_text(fields: Fields, name: str, notes: Notes) -> str:
+    """Return a field as `paragraphs`."""
+    return paragraphs(read_content(fields, name, notes), notes)
 
 
-def content_of(fields: Fields, name: str, notes: Notes, *kinds: str) -> str | list[Json]:
-    """Return a message's content: `plain_text`, or a list of parts if there are pictures."""
-    if not isinstance(fields.get(name), list):
-        return fields.text(name)
-    return joined_parts([part_of(block, notes, *kinds) for block in objects(fields, name)])
+def paragraphs(parts: Sequence[Part], notes: Notes) -> str:
+    """Return the parts as one text, where the dialect has no place for a file."""
+    return "\n\n".join(part if isinstance(part, str) else notes.for_kind(part.kind, part.param) for part in parts)
 
 
-def part_of(block: Fields, notes: Notes, *kinds: str) -> str | Json:
-    """Return the text of a block of the given types, a picture as the entry reads it, or a note."""
-    if block.get("type") in PICTURE_KINDS:
-        return {**block.document, ORIGIN: block.param("").removesuffix(".")}
-    return _text_of(block, notes, kinds)
+def content_of(fields: Fields, name: str, notes: Notes) -> str | list[Json]:
+    """Return a field as a message's content."""
+    return joined_parts([*read_images(fields), *read_content(fields, name, notes)])
 
 
-def joined_parts(parts: Sequence[str | Json]) -> str | list[Json]:
-    """Return texts and pictures as a message's content. Texts that follow each other become paragraphs."""
+def joined_parts(parts: Sequence[Part]) -> str | list[Json]:
+    """Return a message's content: a text, or blocks if there are files. Texts that follow each other become paragraphs."""
     if all(isinstance(part, str) for part in parts):
         return "\n\n".join(map(str, parts))
     content: list[Json] = []
-    for part in parts:
-        if isinstance(part, str) and content and content[-1]["type"] == "text":
-            content[-1]["text"] += f"\n\n{part}"
+    for is_text, run in groupby(parts, key=lambda part: isinstance(part, str)):
+        if is_text:
+            content.append({"type": "text", "text": "\n\n".join(map(str, run))})
         else:
-            content.append({"type": "text", "text": part} if isinstance(part, str) else part)
+            content += [part.as_block() for part in run if isinstance(part, Attachment)]
     return content
-
-
-def _text_of(block: Fields, notes: Notes, kinds: Sequence[str]) -> str:
-    if block.get("type") not in kinds:
-        return notes.instead_of(block)
-    return block.text("refusal" if block.get("type") == "refusal" else "text")
 
 
 def system_message(text: str) -> list[Json]:
@@ -146,7 +136,7 @@ def function_tool(name: str, tool: Fields, parameters: Json | None) -> Json:
     return {"type": "function", "function": {"name": name, **described, **present(strict=tool.flag("strict") or None)}}
 
 
-def tool_call(call_id: str, name: str, arguments: Json | str) -> Json:
+def tool_call(call_id: str, name: str, arguments: object) -> Json:
     """Return an entry of an assistant message's ``tool_calls``."""
     text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
     return {"id": call_id, "type": "function", "function": {"name": name, "arguments": text}}

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import count, groupby
 from typing import Final
 
+from meshd.api.blocks import read_block
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
@@ -19,8 +20,10 @@ from meshd.api.dialects.request import (
     copied,
     function_tool,
     invalid,
+    joined_parts,
     mapping,
     objects,
+    paragraphs,
     plain_text,
     present,
     refuse,
@@ -36,7 +39,6 @@ from meshd.api.notes import Notes, is_under_way
 from meshd.api.sse import OPENAI_ERRORS, ErrorFormat
 
 _NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
-_TEXTS: Final = ("input_text", "output_text", "text", "refusal")
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
 _ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 _ECHOED: Final[Json] = {  # fields of the request that the response repeats, with their defaults
@@ -103,7 +105,9 @@ def _input(fields: Fields, notes: Notes) -> list[Json]:
     messages: list[Json] = []
     given = objects(fields, "input")
     notes.under_way = is_under_way(given)
-    for role, run in groupby((_item(item, notes) for item in given), key=lambda message: message["role"]):
+    for role, run in groupby(
+        (_item(item, notes) for _, item in notes.each_turn(given)), key=lambda message: message["role"]
+    ):
         items = list(run)
         messages += [_assistant_turn(items)] if role == "assistant" else items
     if not messages:
@@ -126,21 +130,25 @@ def _item(item: Fields, notes: Notes) -> Json:
         case "message":
             role = required(item, "role", "user", "assistant", "system", "developer")
             read = plain_text if role == "assistant" else content_of
-            return {"role": role, "content": read(item, "content", notes, *_TEXTS)}
+            return {"role": role, "content": read(item, "content", notes)}
         case "reasoning":
-            thought = plain_text(item, "content", notes, "reasoning_text", "text")
-            thought = thought or plain_text(item, "summary", notes, "summary_text")
+            thought = plain_text(item, "content", notes)
+            thought = thought or plain_text(item, "summary", notes)
             return {"role": "assistant", "content": "", "reasoning_content": thought}
         case "function_call" | "custom_tool_call":
-            arguments = item.text("arguments") if kind == "function_call" else {"input": item.text("input")}
-            call = tool_call(required(item, "call_id"), _function_name(item), arguments or "{}")
+            arguments = item.get("arguments") if kind == "function_call" else {"input": item.get("input") or ""}
+            name = _Tool(item.text("name"), item.text("namespace")).function
+            call = tool_call(item.text("call_id"), name, arguments or "{}")
             return {"role": "assistant", "content": "", "tool_calls": [call]}
         case "function_call_output" | "custom_tool_call_output":
-            output = content_of(item, "output", notes, *_TEXTS)
-            return {"role": "tool", "tool_call_id": required(item, "call_id"), "content": output}
+            output = content_of(item, "output", notes)
+            return {"role": "tool", "tool_call_id": item.text("call_id"), "content": output}
         case "item_reference":
             raise unsupported(item, "type", _STATELESS)
-    return {"role": "assistant" if kind.endswith("_call") else "user", "content": notes.instead_of(item)}
+    parts = read_block(item.document, item.param("").removesuffix("."), notes)
+    if kind.endswith("_call"):  # of a tool that the other server has run itself
+        return {"role": "assistant", "content": paragraphs(parts, notes)}
+    return {"role": "user", "content": joined_parts(parts)}
 
 
 def _function_name(fields: Fields) -> str:

@@ -109,11 +109,11 @@ async def _ask(core: Handler, path: str, body: Json, request: Request, writer: W
 
 
 def _encoded(body: Json) -> bytes:
-    """Return JSON that keeps lone surrogates and overflowed numbers, unlike `dump_json`, so the core rejects them by name."""
+    """Return JSON that keeps overflowed numbers, unlike `dump_json`, so the core rejects them by name."""
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":"))
     if "Infinity" in text:
         text = _STRING_OR_INFINITY.sub(lambda found: found[1] or "1e999", text)
-    return text.encode("utf-8", "backslashreplace")
+    return text.encode()
 
 
 def _refusal(response: Response, path: str, names: Mapping[str, str]) -> Response:

@@ -103,6 +103,7 @@ HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's
     padded=True,
 )
 QWEN_XML: Final = replace(HERMES, sign="<tool_call>\n<function=NAME>")  # Qwen3-Coder, Qwen 3.5, Nemotron 3
+SMOLLM3: Final = replace(HERMES, sign=r'<tool_call>\n\{"name": <function-name>', shows="tools")
 MISTRAL_NEMO: Final = ToolFormat(
     r'\[\{"name": "NAME", "arguments"', _MISTRAL, "", _NAMED, "}", ", ", (f"{_MISTRAL}[", "]"), ids="short"
 )
@@ -236,7 +237,7 @@ FORMATS: Final = (
         DEEPSEEK,
     ),  # V3.2, V4, V4.1, and the older ones
     *(LFM, replace(LFM, sign=r"List of tools: (?:<\|tool_list_start\|>)?\[", shows="tools")),
-    *(COMMAND_R7B, COMMAND_R, KIMI_K2, KIMI_K3, MINIMAX_M1, MINIMAX_M2, MINIMAX_M3),
+    *(COMMAND_R7B, COMMAND_R, KIMI_K2, KIMI_K3, MINIMAX_M1, MINIMAX_M2, MINIMAX_M3, SMOLLM3),
 )
 """A template has the first format whose sign it shows."""
 
@@ -301,7 +302,9 @@ def _with_numbered_ids(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]
 
 
 def _with_written_calls(message: ChatMessage, form: ToolFormat) -> ChatMessage:
-    """The first templates of LFM2 drop calls, and expect them in the content as Python."""
+    """Some templates drop calls, and expect them in the content: SmolLM3's in Hermes' format, and the first of LFM2 as Python."""
+    if form == SMOLLM3 and "tool_calls" in message:
+        return described_turns([message], ())[0]
     turn = dict(message)
     if functions := [call["function"] for call in turn.pop("tool_calls", ())]:
         written = (

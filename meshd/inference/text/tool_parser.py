@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from meshd.inference.text.scanner import Parse, Scanner, Sink
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
-from meshd.inference.text.tool_formats import HARMONY, HERMES, LLAMA, THINK_TAGS, TOOL_NAME, ToolFormat
+from meshd.inference.text.tool_formats import HARMONY, HERMES, LLAMA, SMOLLM3, THINK_TAGS, TOOL_NAME, ToolFormat
 
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
@@ -141,7 +141,7 @@ class MessageParser:
         elif (yield from scan.accept(end)):
             yield from self._skip_space()
         prose = _Trimmed(self._content.append, strip=False)
-        bare_json = self._form == LLAMA or (self._form == HERMES and not self._structured)
+        bare_json = self._form == LLAMA or (self._form in (HERMES, SMOLLM3) and not self._structured)
         if self._tools and bare_json and (yield from scan.sees("{")):
             yield from self._block(self._form, "", prose)
         if not self._structured or (self._openers and (yield from scan.sees(*self._openers))):

@@ -162,6 +162,20 @@ def test_a_suffix_asks_for_the_middle(path, prefix):
     assert (answer.status_code, prompt) == (200, f"{prefix}_c")
 
 
+def test_the_context_of_an_answer_carries_its_conversation_on():
+    first, _ = asked("/api/generate", {"system": "Be brief.", "prompt": "I am Zoë."})
+    second, _ = asked("/api/generate", {"prompt": "So?", "context": first.json()["context"], "stream": True})
+    context = json.loads(second.text.splitlines()[-1])["context"]
+    _, prompt = asked("/api/generate", {"prompt": "Who?", "context": context})
+    assert (
+        prompt == "system: Be brief.\nuser: I am Zoë.\nassistant: ok\nuser: So?\nassistant: ok\nuser: Who?\nassistant: "
+    )
+    answer, prompt = asked("/api/generate", {"system": "Shout.", "prompt": "x" * 3440, "context": context})
+    assert (answer.headers["x-mesh-ignored"], prompt[:20]) == ("messages.oldest", "system: Shout.\nuser:")
+    for foreign in ([1, 2, 3], context[:-1], [-1], "text"):
+        assert "context must be" in asked("/api/generate", {"prompt": "Who?", "context": foreign})[0].text
+
+
 def test_a_text_completion_may_spell_out_control_tokens_and_a_chat_takes_no_suffix():
     text, rig = recording()
     asked("/v1/completions", {"prompt": "<|fim_prefix|>"}, rig)

@@ -41,6 +41,7 @@ _OPEN_END: Final = f"{_WORD}end"
 _SCHEMA: Final = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}, "required": ["a"]}
 _TOOL: Final = {"type": "function", "function": {"name": _WORD, "description": f"{_WORD}1", "parameters": _SCHEMA}}
 _CALL: Final = {"id": "123456789", "type": "function", "function": {"name": _WORD, "arguments": {"a": "b"}}}
+_XML_TOOLS: Final = "xml_tools"  # the only name under which the first templates of SmolLM3 read them
 _AS_PART: Final = "content"
 _PRINTED_PART: Final = re.compile(r"""type['"]: ['"]thinking""")
 _REASONING_KEYS: Final = (REASONING, "thinking", "reasoning", "thought", "tool_plan", _AS_PART)
@@ -242,16 +243,21 @@ class ChatTemplate:
     # --- rendering ----------------------------------------------------------------------------------------------------
 
     def _render(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
-        return self._jinja.render(
+        tools = variables.get("tools") if _XML_TOOLS in self._jinja.variables else None
+        text = self._jinja.render(
             {
                 **(_llama_server_defaults() if self._of_gguf else {}),
                 **self._defaults,
                 **{name: value for name, value in variables.items() if value or name != "tools"},
+                **({_XML_TOOLS: tools} if tools else {}),
                 **self._special,
                 "messages": [self._spelled(message) for message in messages],
                 "add_generation_prompt": closed,
             }
         )
+        if tools and "<tools>" not in text:  # as after "/system_override"
+            raise CallerError("the chat template leaves out the tools", param="messages")
+        return text
 
     def _spelled(self, message: Message) -> Message:
         """The message with its content and its reasoning where the template reads them."""

@@ -1,0 +1,241 @@
+"""The text of a page, from glyphs and their places. Pure. Lengths are points, and ``baseline`` grows upwards.
+
+Lines keep the order in which the page draws them, which is the reading order also where it has several columns. Within a line
+only the places count, since a PDF knows neither spaces, nor cells, nor the direction of a script.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, pairwise
+from operator import itemgetter
+from statistics import median
+from typing import Final
+
+# In units of the font's size:
+_SPACE: Final = 0.15  # the least gap between words
+_CELL_GAP: Final = 1.2  # the least gap that makes a line a row of a table
+_LINE: Final = 0.5  # the most that a baseline moves within a line, as for an index
+
+_PROSE_GLYPHS: Final = 22  # a column with lines of this length is read by itself, and no part of a table
+_MOST_COLUMNS: Final = 400
+_MOST_LINES: Final = 2000  # that are searched for a glyph's row; a page with more is a map or a chart
+
+_CLASSES: Final = {"R": "R", "AL": "R", "L": "L", "EN": "D", "AN": "D", "CS": "s", "ES": "s", "ET": "t"}
+_ARABIC_CLASSES: Final = _CLASSES | {"ES": "n", "ET": "n"}  # there, signs are no part of a number
+_NUMBER: Final = r"t{0,2}D+(?:sD+)*t{0,2}"
+_LEFT_TO_RIGHT: Final = re.compile(rf"D{{0,20}}L(?:[^R]*[LD])?|{_NUMBER}")
+_RIGHT_TO_LEFT: Final = re.compile(r"R(?:[^L]*R)?")
+_OPENS: Final = re.compile(r"(?<!\S)[)\]}](?=\w)")
+_CLOSES: Final = re.compile(r"(?<=\S)[(\[{](?!\w)")
+_MIRRORED: Final = str.maketrans("()[]{}", ")(][}{")
+
+
+@dataclass(frozen=True, slots=True)
+class Glyph:
+    """One sign or ligature. ``spaced`` says whether a space precedes it, if more is known of that than its place tells.
+    ``angle`` is the direction of its line in degrees. The places are measured along and across that."""
+
+    text: str
+    left: float
+    right: float
+    baseline: float
+    size: float
+    spaced: bool | None = None
+    angle: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TypedText:
+    """What somebody has typed onto a page, in a box. The ``label`` goes before it unless it stands in a printed line."""
+
+    text: str
+    left: float
+    right: float
+    bottom: float
+    top: float
+    label: str = ""
+
+
+_Line = list[Glyph]
+
+
+def page_text(glyphs: Sequence[Glyph], typed: Iterable[TypedText] = ()) -> str:
+    """The lines of a page. Rows of a table are padded with spaces, so that their cells stand below each other."""
+    lines = _with_late_cells(_drawn_lines(glyphs))
+    for each in typed:
+        _insert(each, lines)
+    lines = [line for line in map(_from_left, lines) if line]
+    if not lines:
+        return ""
+    shown = [glyph for line in lines for glyph in line]
+    classes = _classes([glyph.text for glyph in shown])
+    is_mirrored = classes.count("R") > classes.count("L")
+    step = median((glyph.right - glyph.left) / len(glyph.text) for glyph in shown)
+    texts: list[str] = []
+    for is_table, run in groupby(zip(_in_table(lines), lines, strict=True), key=itemgetter(0)):
+        block = [line for _, line in run]
+        if is_table:
+            texts += _table(block, step, is_mirrored=is_mirrored)
+        else:
+            texts += [_words(line, is_mirrored=is_mirrored) for line in block]
+    return "\n".join(texts)
+
+
+# --- lines ------------------------------------------------------------------------------------------------------------
+
+
+def _is_level(one: Glyph, other: Glyph) -> bool:
+    return one.angle == other.angle and abs(one.baseline - other.baseline) <= _LINE * max(one.size, other.size)
+
+
+def _drawn_lines(glyphs: Sequence[Glyph]) -> list[_Line]:
+    lines: list[_Line] = []
+    for glyph in glyphs:
+        if lines and _is_level(lines[-1][0], glyph):
+            lines[-1].append(glyph)
+        else:
+            lines.append([glyph])
+    return lines
+
+
+def _with_late_cells(drawn: list[_Line]) -> list[_Line]:
+    """Some programs draw a table column by column, or a form's values after its labels. Such cells join their rows."""
+    if len(drawn) > _MOST_LINES:
+        return drawn
+    lines: list[_Line] = []
+    for column in _columns(drawn):
+        is_prose = median(map(len, column)) >= _PROSE_GLYPHS
+        earlier = [] if is_prose else lines[::-1]
+        for line in column:
+            row = next((row for row in earlier if _is_level(row[0], line[0]) and not _overlap(row, line)), None)
+            if row is None:
+                lines.append(line)
+            else:
+                row += line
+    return lines
+
+
+def _columns(lines: Sequence[_Line]) -> Iterator[Sequence[_Line]]:
+    """Runs of lines that go down the page."""
+    starts = [at for at, line in enumerate(lines) if not at or line[0].baseline > lines[at - 1][0].baseline]
+    for start, end in pairwise([*starts, len(lines)]):
+        yield lines[start:end]
+
+
+def _overlap(row: _Line, line: _Line) -> bool:
+    """Whether ``line`` lies on the words of ``row``. It may lie on the blanks of a form."""
+    left = min(glyph.left for glyph in line)
+    right = max(glyph.right for glyph in line)
+    return any(glyph.text.isalnum() and left < (glyph.left + glyph.right) / 2 < right for glyph in row)
+
+
+def _insert(typed: TypedText, lines: list[_Line]) -> None:
+    """Put typed text into the printed line beside it, or else between the lines."""
+    size = min(max(typed.top - typed.bottom, 1.0), 12.0)
+    baseline = typed.top - size
+    beside = [line for line in lines if typed.bottom - size / 4 <= line[0].baseline < typed.top - size / 4]
+    text = typed.text if beside or not typed.label else f"{typed.label}: {typed.text}"
+    right = min(typed.right, typed.left + len(text) * size / 2)
+    glyph = Glyph(f" {text} ", typed.left, right, baseline, size)
+    if not beside:
+        below = (at for at, line in enumerate(lines) if line[0].baseline < baseline)
+        lines.insert(next(below, len(lines)), [glyph])
+        return
+    line = min(beside, key=lambda line: abs(line[0].baseline - baseline))
+    # A box may begin a little within its label.
+    covered = [each.left for each in line if each.text.strip(" _.") and 0 <= each.left - typed.left < size]
+    line.append(replace(glyph, left=max(covered, default=typed.left)))
+
+
+def _from_left(line: _Line) -> _Line:
+    """The glyphs in the order in which they stand, without spaces. Each says whether a space precedes it."""
+    has_both_directions = "R" in _classes([glyph.text for glyph in line])  # then it was not drawn in that order
+    ordered: _Line = []
+    after_space = False
+    reach = 0.0
+    for glyph in sorted(line, key=lambda glyph: glyph.left):
+        if glyph.text.isspace():
+            after_space = True
+        elif ordered and unicodedata.combining(glyph.text[0]):
+            ordered[-1] = replace(ordered[-1], text=ordered[-1].text + glyph.text)
+        else:
+            gap = (glyph.left - reach) / glyph.size
+            is_known = glyph.spaced is not None and not has_both_directions and gap < _CELL_GAP
+            spaced = after_space or (bool(glyph.spaced) if is_known else gap > _SPACE)
+            reach = max(reach, glyph.right) if ordered else glyph.right
+            ordered.append(glyph if glyph.spaced is spaced else replace(glyph, spaced=spaced))
+            after_space = False
+    return ordered
+
+
+def _gaps(line: _Line) -> Iterator[tuple[float, Glyph]]:
+    """Each glyph but the first, with the gap before it."""
+    return ((glyph.left - before.right, glyph) for before, glyph in pairwise(line))
+
+
+# --- tables -----------------------------------------------------------------------------------------------------------
+
+
+def _in_table(lines: Sequence[_Line]) -> Iterator[bool]:
+    """For each line, whether it is a row. One that is full or has a single cell is known by its neighbours."""
+    has_cells = [any(gap > _CELL_GAP * glyph.size for gap, glyph in _gaps(line)) for line in lines]
+    for at, line in enumerate(lines):
+        near = range(max(at - 1, 0), min(at + 2, len(lines)))
+        is_beside_rows = any(has_cells[each] and lines[each][0].angle == line[0].angle for each in near)
+        yield has_cells[at] or (is_beside_rows and len(line) < 2 * _PROSE_GLYPHS)
+
+
+def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator[str]:
+    """The rows, with a column of text for each ``step`` of the page. A table that ``is_mirrored`` begins at its right edge."""
+    left = min(row[0].left for row in rows)
+    right = max(row[-1].right for row in rows)
+    step = max(step, (right - left) / _MOST_COLUMNS, 0.01)
+    for row in rows:
+        cells = [[row[0]]]
+        for gap, glyph in _gaps(row):
+            if glyph.spaced and gap > 0.8 * step:
+                cells.append([])
+            cells[-1].append(glyph)
+        text = ""
+        for cell in reversed(cells) if is_mirrored else cells:
+            offset = right - cell[-1].right if is_mirrored else cell[0].left - left
+            text = text.ljust(round(offset / step)) + _words(cell, is_mirrored=is_mirrored) + " "
+        yield text.rstrip()
+
+
+# --- the direction of scripts -----------------------------------------------------------------------------------------
+
+
+def _words(line: _Line, *, is_mirrored: bool) -> str:
+    """The text in the order in which it is read: Unicode's bidirectional algorithm, backwards. A line that has another script at
+    each end is read in the direction of its page."""
+    pieces = [piece for glyph in line for piece in ((" ", glyph.text) if glyph.spaced else (glyph.text,))]
+    classes = _classes(pieces)
+    if "R" in classes:
+        letters = re.sub("[^LR]", "", classes)
+        from_right = letters[0] == "R" if letters[0] == letters[-1] else is_mirrored
+        runs = [(0, len(pieces))] if from_right else [run.span() for run in _RIGHT_TO_LEFT.finditer(classes)]
+        for start, end in runs:
+            for inner in _LEFT_TO_RIGHT.finditer(classes, start, end):
+                _reverse(pieces, *inner.span())
+            _reverse(pieces, start, end)
+    text = " ".join("".join(pieces).split())
+    if "R" in classes:  # programs disagree on whether a bracket is stored as it looks or as it is read
+        for pattern in (_OPENS, _CLOSES):
+            text = pattern.sub(lambda bracket: bracket[0].translate(_MIRRORED), text)
+    return text
+
+
+def _reverse(pieces: list[str], start: int, end: int) -> None:
+    pieces[start:end] = reversed(pieces[start:end])
+
+
+def _classes(pieces: Sequence[str]) -> str:
+    """A letter for each piece: Right to left, Left to right, Digit, a number's separator or terminator, or neutral."""
+    kinds = [unicodedata.bidirectional((piece.strip() or " ")[0]) for piece in pieces]
+    table = _ARABIC_CLASSES if "AL" in kinds else _CLASSES
+    return "".join([table.get(kind, "n") for kind in kinds])
