@@ -162,6 +162,9 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
             node_key.renew(folder)  # the room may block the old identity, and an invite must still work
             # Its exit status is the one after which no supervisor starts the daemon again.
             raise UsageError("an admin has removed this device from its room; `meshd join LINK` brings it back")
+        if daemon.node.stopped.is_set():  # the order may have come while it left for a restart
+            trial.stop_watcher(config.state)
+            return None
         if daemon.stopping or (upgrades.on_trial and daemon.anew):  # the daemon that watches a trial goes on
             return None
         if daemon.network.cloned.is_set():
@@ -422,7 +425,7 @@ class Daemon:
                 self.log.emit("leaving", text="to return with a new identity: another device keeps this one")
             else:
                 self.log.emit("leaving")
-            await self.node.drain()
+            await self.node.leave()
             patience_s = trial.HAND_OVER_S / 2 if self.anew else DRAIN_S
             if self.anew and any(host.entry for host in self.hosts):
                 hold(self.config, self._sockets)

@@ -1,6 +1,7 @@
 """Real nodes that joined by invite: their logs, restarts and upgrades. `benchmarks/upgrade.py` adds power cuts."""
 
 import json
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from meshd import __version__, cli
 from meshd.cli import background
 from meshd.errors import PeerError
 from meshd.identity.state_folder import StateFolder
-from meshd.upgrade import mailbox
+from meshd.upgrade import mailbox, trial
 from meshd.upgrade.messages import AskBuild, BuildWheel, NodeBuild, TryBuild
 from tests import rooms
 from tests.rooms import meshd, until
@@ -136,6 +137,16 @@ def test_a_question_starts_the_node_of_a_device_that_has_a_room(room):
     background.stop(room["second"])
     answered = meshd("ask", "hi", "--max-tokens", "4", MESHD_STATE_DIR=str(room["second"]), MESHD_URL="")
     assert (answered.returncode, "started this device's node" in answered.stderr) == (0, True), answered.stderr
+
+
+def test_an_order_to_stop_also_ends_the_watcher_of_a_trial(tmp_path):
+    watch = "import pathlib, sys, time; from meshd.identity.state_folder import StateFolder"
+    watch += "\nwith StateFolder(pathlib.Path(sys.argv[1], 'trial')): time.sleep(100)"
+    node = background.start(tmp_path, ["--http", ":0", "--mesh", ":0"])
+    with subprocess.Popen([sys.executable, "-c", watch, tmp_path]) as watcher, node.client() as client:
+        until(lambda: trial.watcher_of(tmp_path), "the watcher has its lock")
+        client.post("/admin/stop")
+    assert watcher.returncode == -signal.SIGTERM
 
 
 def test_a_device_that_leaves_forgets_its_room(room):
