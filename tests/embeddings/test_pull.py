@@ -158,7 +158,7 @@ def test_what_would_be_computed_otherwise_is_refused_by_name(file, change, words
 @pytest.mark.parametrize("length", ["20", 20.0])
 def test_a_length_is_read_however_it_is_written(tmp_path, length):
     folder = tiny.pipeline(tiny.bert_folder(tmp_path / "vectors"), tiny.MEAN, length=length)
-    assert pulled(folder, tmp_path).manifest.embedder.context == 20
+    assert pulled(folder, tmp_path).spec.context == 20
 
 
 def test_a_classifier_of_several_labels_is_no_reranker(tmp_path):
