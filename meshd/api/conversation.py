@@ -12,10 +12,11 @@ from meshd.api.fields import Fields, shown
 from meshd.api.notes import Notes, is_under_way
 from meshd.api.pictures import MAX_PICTURES, RequestPictures
 from meshd.api.tools import check_call_count, read_calls
-from meshd.errors import CallerError, UnsupportedParameter
+from meshd.errors import CallerError, ContextLengthExceeded, UnsupportedParameter
 from meshd.inference.text.tool_formats import ChatMessage
 
 MAX_MESSAGES: Final = 4096
+MAX_DOCUMENT_CHARS: Final = 16 << 20  # a small PDF may unpack to megabytes, and a request may repeat it
 ROLES: Final = ("system", "user", "assistant", "developer", "tool")
 _THOUGHT_KINDS: Final = ("thinking", "reasoning")
 
@@ -40,6 +41,7 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
     # Some agents show a tool's picture in a message of the user, right behind the result.
     question = len(turns) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
     pictures_left = sum(_is_picture(part) for turn in turns for part in turn.parts)
+    document_chars = 0
     messages: list[ChatMessage] = []
     for at, turn in enumerate(turns):
         texts = []
@@ -58,6 +60,11 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
                 pictures_left -= 1
             else:
                 texts.append(await document_text(part, notes, read_pdf))
+                document_chars += len(texts[-1])
+                if document_chars > MAX_DOCUMENT_CHARS:
+                    raise ContextLengthExceeded(
+                        f"the files in messages have more than {MAX_DOCUMENT_CHARS} characters", param="messages"
+                    )
         messages.append({**turn.message, "content": "".join(texts)})
     return messages
 

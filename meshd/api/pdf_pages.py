@@ -65,10 +65,14 @@ class Document:
 
     def page(self, index: int) -> Page:
         try:
-            with closing(self._pdf[index]) as page, closing(page.get_textpage()) as characters:
-                glyphs = list(_Glyphs(page, characters.raw))
+            with closing(self._pdf[index]) as page:
+                glyphs = _glyphs_of(page)
                 angles = Counter(glyph.angle for glyph in glyphs)
                 typed = dict.fromkeys(self._typed(page, max(angles, key=angles.__getitem__, default=0)))
+                has_changed = self._flatten_drawn_text(page)
+            if has_changed:
+                with closing(self._pdf[index]) as page:
+                    glyphs = _glyphs_of(page)
         except pypdfium2.PdfiumError:
             raise CallerError(f"the PDF is cut off or damaged at page {index + 1}") from None
         text = re.sub(f"{_UNKNOWN}+", _UNKNOWN, page_text(glyphs, typed))
@@ -87,6 +91,22 @@ class Document:
             if text.strip() and not is_hidden:
                 left, right, bottom, top = _turned_box(box, angle)
                 yield TypedText(" ".join(text.split()), left, right, bottom, top, label)
+
+    def _flatten_drawn_text(self, page: Any) -> bool:
+        """Make stamps, and text boxes that only draw their text, a part of the page. Returns whether there were any."""
+        count = raw.FPDFPage_GetAnnotCount(page)
+        others = []
+        for index in range(count):
+            annotation = raw.FPDFPage_GetAnnot(page, index)
+            may_draw_text = raw.FPDFAnnot_GetSubtype(annotation) in (raw.FPDF_ANNOT_FREETEXT, raw.FPDF_ANNOT_STAMP)
+            if not may_draw_text or self._label_and_text(annotation)[1].strip():
+                others.append(index)
+            raw.FPDFPage_CloseAnnot(annotation)
+        if len(others) == count:
+            return False
+        for index in reversed(others):
+            raw.FPDFPage_RemoveAnnot(page, index)
+        return bool(raw.FPDFPage_Flatten(page, raw.FLAT_NORMALDISPLAY) == raw.FLATTEN_SUCCESS)
 
     def _label_and_text(self, annotation: Any) -> tuple[str, str]:
         def entry(key: bytes) -> str:
@@ -114,6 +134,11 @@ class Document:
         for index in range(raw.FPDFAnnot_GetOptionCount(self._form, annotation)):
             if raw.FPDFAnnot_IsOptionSelected(self._form, annotation, index):
                 yield _string(raw.FPDFAnnot_GetOptionLabel, self._form, annotation, index)
+
+
+def _glyphs_of(page: Any) -> list[Glyph]:
+    with closing(page.get_textpage()) as characters:
+        return list(_Glyphs(page, characters.raw))
 
 
 class _Glyphs:

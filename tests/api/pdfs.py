@@ -66,6 +66,8 @@ def drawn(*texts: tuple[float, float, str | tuple[str, ...]], boxes=(), mapped: 
     shown = (f"BT /F1 12 Tf {x} {y} Td <{''.join(f'{codes[g]:04x}' for g in text)}> Tj ET" for x, y, text in texts)
     page.replace_contents(_stream("\n".join(shown)))
     for annotation in boxes:
+        if "/AP" in annotation:  # a stream must be an object of its own
+            annotation["/AP"][NameObject("/N")] = writer._add_object(annotation["/AP"]["/N"])
         writer.add_annotation(0, annotation)
     writer.write(out := io.BytesIO())
     return out.getvalue()
@@ -75,6 +77,16 @@ def box(kind: str, x: float, y: float, **texts: str) -> DictionaryObject:
     """An annotation of one line that begins at this place."""
     entries = {key: TextStringObject(text) for key, text in texts.items()}
     return _named(Subtype=f"/{kind}", Rect=RectangleObject((x, y - 4, x + 100, y + 14)), **entries)
+
+
+def stamp(x: float, y: float, text: str) -> DictionaryObject:
+    """An annotation that only draws its text."""
+    drawing = _stream(f"BT /F2 12 Tf 0 4 Td ({text}) Tj ET")
+    font = _named(Type="/Font", Subtype="/Type1", BaseFont="/Helvetica")
+    drawing.update(
+        _named(Subtype="/Form", BBox=RectangleObject((0, 0, 100, 18)), Resources=_named(Font=_named(F2=font)))
+    )
+    return DictionaryObject(box("Stamp", x, y) | _named(AP=_named(N=drawing)))
 
 
 def _stream(text: str) -> ContentStream:

@@ -5,13 +5,16 @@ import json
 from contextlib import suppress
 
 import pytest
+import trio
+import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.api import pdf as route
+from meshd.api import pdf_service
 from meshd.api.pdf_reader import read_untrusted
-from meshd.errors import CallerError
-from tests.api.pdfs import box, drawn, form, pdf
+from meshd.errors import Busy, CallerError
+from tests.api.pdfs import box, drawn, form, pdf, stamp
 from tests.api.rig import Rig, client
 
 THREE = pdf("one\ntwo", "", "\xaene")  # \xae is the sign "fi"
@@ -58,9 +61,10 @@ def test_what_was_typed_onto_a_form_stands_beside_its_label():
         box("FreeText", 78, 701, Contents="Zoë\rLund"),
         box("Widget", 100, 670, T="f1", V="Oslo"),
         box("Widget", 50, 635, T="Phone", V="555"),
+        stamp(200, 600, "PAID"),
     ]
     lines = [" ".join(line.split()) for line in text_of(drawn(*printed, boxes=typed)).splitlines()]
-    assert lines == ["Name: Zoë Lund Amount: 120", "Town: Oslo", "Phone: 555", "Thanks"]
+    assert lines == ["Name: Zoë Lund Amount: 120", "Town: Oslo", "Phone: 555", "Thanks PAID"]
 
 
 @pytest.mark.parametrize("order", [lambda cell: -cell[1], lambda cell: cell[0]], ids=["rows", "columns"])
@@ -116,3 +120,28 @@ def test_the_route_answers_from_a_process_that_may_not_take_too_long(monkeypatch
         monkeypatch.setattr(route, "READ_S", 0.001)
         late = http.post("/pdf", content=body(THREE))
     assert (late.status_code, "send fewer pages" in late.text) == (400, True)
+
+
+def test_the_owners_file_waits_for_one_of_a_guests_flood(monkeypatch):
+    read = []
+
+    async def slowly(asked, _limit_s):
+        read.append(asked)
+        await trio.sleep(60)
+        return 0, b"{}"
+
+    async def as_guest(pdfs):
+        with suppress(Busy):
+            await pdfs.answer("guest", b"flood", 60)
+
+    async def main():
+        pdfs = pdf_service.PdfService()
+        async with trio.open_nursery() as nursery:
+            for _ in range(20):
+                nursery.start_soon(as_guest, pdfs)
+            await trio.sleep(1)
+            await pdfs.answer("", b"letter", 60)
+
+    monkeypatch.setattr(pdf_service, "_run_reader", slowly)
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert read[:3] == [b"flood", b"letter", b"flood"]

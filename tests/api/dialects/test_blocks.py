@@ -85,6 +85,12 @@ def test_the_oldest_pictures_of_a_long_history_give_way(path, monkeypatch):
     assert [b"[p%d]" % at in prompt for at in range(4)] == [False, False, True, True]
 
 
+def test_the_text_of_all_files_is_bounded(monkeypatch):
+    monkeypatch.setattr("meshd.api.conversation.MAX_DOCUMENT_CHARS", 2 * len(CODE))
+    file = {"type": "input_file", "file_data": b64(CODE.encode())}
+    assert asked(CHAT, talk(CHAT, user(file, file, file)))[0].json()["error"]["code"] == "context_length_exceeded"
+
+
 def test_a_pdf_is_read_once_and_one_without_text_is_refused_or_noted(monkeypatch):
     runs = []
     run_reader = pdf_service._run_reader
