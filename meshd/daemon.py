@@ -296,7 +296,7 @@ class Daemon:
             restart=partial(self.invite_api.start_over, anew=True),
             barred=self.network.barred,
         )
-        self._savers = self.room_list.saver, self.invites.saver, self.hosts.saver, self.devices.saver
+        self.node.savers = self.room_list.saver, self.invites.saver, self.hosts.saver, self.devices.saver
 
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
@@ -364,7 +364,7 @@ class Daemon:
         self.hosts.start()
         await nursery.start(self.follower.run)
         nursery.start_soon(self.room_list.run)
-        for saver in self._savers:
+        for saver in self.node.savers:
             nursery.start_soon(saver.run)
         nursery.start_soon(self.residency.run)
         nursery.start_soon(remember_routes, self.planner, self.config.state)

@@ -40,6 +40,7 @@ from meshd.node.disk_watch import DiskWatch
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
 from meshd.routing.planner import Planner
+from meshd.saver import Saver
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 from meshd.yielding.service import YieldService
 
@@ -108,6 +109,7 @@ class ThisNode:
         self.stopped = trio.Event()
         self.leaving = False  # its run ends, for good or for a restart
         self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
+        self.savers: Sequence[Saver] = ()
         self._clones = CloneWatch(log)
         self._disk_watch = DiskWatch(ModelStore(config.store), config.state)
         self._unadvertised: list[str] = []
@@ -194,6 +196,7 @@ class ThisNode:
                 *self._supply.warnings,
                 *self._disk.warnings,
                 *self._disk_watch.warnings,
+                *(warning for saver in self.savers for warning in saver.warnings),
                 *self._yielding.warnings,
                 *self._unadvertised,
                 *network.join_check.warnings,
