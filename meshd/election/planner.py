@@ -10,6 +10,8 @@ model takes the same steps; there, nothing is ever in the way.
    model leaves too, once its running answers have ended.
 4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
 5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
+6. The room's default model goes before those that are used no more than it: it takes their spare replicas for one of its own,
+   or to make its conversations longer.
 
 `assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut makes conversations longer.
 A young part never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
@@ -46,7 +48,8 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
         if before.movable(model) and not model.replicas(part for part in layout.parts if part.serving):
             layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
     covered = [model for model in wanted if model.replicas(layout.parts)]
-    return _strengthen(_replicate(layout, covered, settings), covered, settings)
+    goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
+    return _widen_default(goal, layout, covered, settings)
 
 
 def if_asked(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout | None:
@@ -171,6 +174,25 @@ def _strengthen(layout: Layout, covered: Collection[RoomModel], settings: Electi
     return layout
 
 
+def _widen_default(goal: Layout, before: Layout, covered: Iterable[RoomModel], settings: ElectionSettings) -> Layout:
+    """Leave out the spare replicas beside the default model, if that makes its conversations longer by the margin."""
+    default = next((model for model in covered if model.position == 0), None)
+    if default is None:
+        return goal
+    nodes = {part.node for part in goal.parts if part.digest == default.digest}
+    others = [other for other in _others(goal, default) if _gives_way(other, default)]
+    spare = [part for other in others for part in _spare(goal, other, replace(default, nodes=frozenset(nodes)), 1)]
+    # A part that is only planned counts as young, but nothing is lost with it.
+    leaving = [part for part in spare if not (part.young and part in before.parts)]
+    return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+
+
+def _gives_way(other: RoomModel, model: RoomModel) -> bool:
+    """Whether ``model`` is the default, which comes first on its nodes, and ``other`` is in no more use than it."""
+    is_default = model.position == 0 < other.position
+    return is_default and other.demand <= min(model.demand, Demand.RECENT)
+
+
 # --- victims ----------------------------------------------------------------------------------------------------------
 
 
@@ -183,7 +205,8 @@ def _unneeded(layout: Layout, model: RoomModel) -> list[ModelPart]:
 def _surplus(layout: Layout, model: RoomModel, target: int) -> Iterator[ModelPart]:
     """The parts that are worth less than another replica of ``model``."""
     for other in _others(layout, model):
-        yield from _spare(layout, other, model, 1 if other.demand < Demand.RECENT <= model.demand else target)
+        less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
+        yield from _spare(layout, other, model, 1 if less_wanted else target)
 
 
 def _spare(layout: Layout, owner: RoomModel, taker: RoomModel, keep: int) -> Iterator[ModelPart]:

@@ -117,6 +117,30 @@ def test_a_model_in_use_takes_the_second_replica_of_an_unused_one():
     assert replicas(plan(room([8, 8, 8], [model(8, Demand.RECENT), model(7, Demand.BUSY)], *parts), S)) == [2, 1]
 
 
+@pytest.mark.parametrize(
+    ("default", "earlier", "after"),
+    [
+        (Demand.KEPT, Demand.KEPT, [2, 1]),
+        (Demand.RECENT, Demand.RECENT, [2, 1]),
+        (Demand.KEPT, Demand.RECENT, [1, 2]),
+        (Demand.BUSY, Demand.BUSY, [1, 2]),
+    ],
+)
+def test_the_default_takes_the_second_replica_of_a_model_that_is_used_no_more(default, earlier, after):
+    parts = whole("a", 8), whole("b", 7), whole("c", 7)
+    assert replicas(plan(room([8, 8, 8], [model(8, default), model(7, earlier, position=1)], *parts), S)) == after
+
+
+@pytest.mark.parametrize(("capacity_mb", "spare"), [(5, 0), (500, 1)])
+def test_a_spare_replica_leaves_and_stays_away_if_it_shortens_the_conversations_of_the_default(capacity_mb, spare):
+    devices = {node: Participant(node, capacity_mb, 1.0) for node in "ab"}
+    models = [model(3, nodes="a", devices=devices), model(1, devices=devices, position=1)]
+    default = replace(models[0], footprint=Footprint(replace(footprint(3).spec, context=1 << 17)))
+    goal = plan(room([capacity_mb * 4 // 5] * 2, [default, models[1]], whole("a", 3), whole("a", 1), whole("b", 1)), S)
+    assert replicas(goal) == [1, 1 + spare]
+    assert plan(goal, S).parts == goal.parts
+
+
 def test_nothing_leaves_for_a_model_that_cannot_fit():
     before = room([8, 8], [model(8), model(17, Demand.OVERDUE)], whole("a", 8), whole("b", 8))
     assert not can_load(before, before.models[1])
