@@ -269,6 +269,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
     """Spend the invite, store the key and the room's addresses, and return the mesh id."""
     from meshd.gossip.seeds import write_peers
     from meshd.node.leaving import forget_conversations
+    from meshd.room_list.service import note_join
 
     path = background.settings(state, ["--insecure-lan"]).mesh_key_path  # the flag stands in for the coming key
     ring = mesh_key.load(path) if path.exists() else None
@@ -282,6 +283,7 @@ def _take_key(link: JoinLink, state: Path) -> str:
         return held.mesh_id()
     if ring is None or key not in ring.keys:
         consent.record(state, allowed=False)  # it was given to another room
+        note_join(state)
         if ring is not None:
             former = path.with_name(f"{path.name}.{ring.mesh_id()}")
             mesh_key.save(former, ring)

@@ -41,6 +41,9 @@ from meshd.signals import Signal
 from meshd.vocabulary import NodeId, NodeStatus
 
 FILE: Final = "room-models"
+JOINED_FILE: Final = (
+    "room-joined"  # `meshd join` has given this device the key of another room, and the node is to note that
+)
 LOOK_S: Final = 0.5
 MAX_KEYS_HELD: Final = 32
 MAX_OLDER_NODES: Final = 64
@@ -54,6 +57,7 @@ class OwnPart(Struct):
     joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
     digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
     pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
+    ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
     deleting: list[str] = []  # the deleted names whose files are still to go
     author: str = ""  # its name as a member, which is new in each room. Older versions store none
     keys: tuple[str, ...] = (KEYLESS,)  # `ListTable.keys` as last seen
@@ -102,6 +106,12 @@ def stop_offline(state: Path, typed: str, *, in_room: bool) -> str | None:
     return name
 
 
+def note_join(state: Path) -> None:
+    """Say that the next mesh key is that of another room, and no rotation. Raises StateError."""
+    with naming_the_folder(state):
+        (state / JOINED_FILE).touch()
+
+
 def wall_us() -> int:
     """The wall clock in microseconds."""
     return time.time_ns() // 1000
@@ -130,7 +140,8 @@ class ListService:
             log.emit("list", level="warning", text=f"{error.message}; taking it from the other nodes")
             saved = SavedList()
         self.own = saved.own
-        self.table = _restore(saved, roster.self_id, _key_ids(ring))
+        has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
+        self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
         self.own.author = self.table.author
         self.rekey(ring)
         self._saved = None if saved.records else self._to_save()  # a node that has no list needs no file
@@ -148,6 +159,8 @@ class ListService:
         if keys != self.table.keys:
             self.table.rekey(keys)
             self.own.rekeyed = True
+            if self._has_joined():
+                self._move()
         self.own.keys = keys
         former = [key for key in self.own.keys_held if key not in keys]
         self.own.keys_held = [*former, *keys][-MAX_KEYS_HELD:]
@@ -227,12 +240,23 @@ class ListService:
         """
         strangers = self.table.members.keys().isdisjoint(members)
         if self.own.rekeyed and strangers:
-            self.table.move(_new_author())
-            self.own.author = self.table.author
-            self.own.pulled = {}
-            self.own.told = {}
+            self._move()
         self.own.rekeyed = False
         return {} if rekeyed and strangers else members
+
+    def _has_joined(self) -> bool:
+        """True once after each `note_join`."""
+        try:
+            (self._state / JOINED_FILE).unlink()
+        except OSError:
+            return False
+        return True
+
+    def _move(self) -> None:
+        self.table.move(_new_author())
+        self.own.author = self.table.author
+        self.own.pulled = {}
+        self.own.told = {}
 
     def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int]) -> None:
         version = self.table.version
@@ -284,7 +308,7 @@ def _key_ids(ring: KeyRing | None) -> tuple[str, ...]:
 
 
 def _restore(saved: SavedList, self_id: NodeId, keys: tuple[str, ...]) -> ListTable:
-    """The table as it was saved. ``keys`` are the present ones, for a list that names none."""
+    """The table as it was saved. ``keys`` are for a list that names none."""
     if saved.own.author:
         table = ListTable(NodeId(saved.own.author), saved.own.keys)
         table.meet(saved.members)
