@@ -1,0 +1,85 @@
+"""Every module that deletes or overwrites a file, with the reason why that file is meshd's own.
+
+Where people may keep files too, delete by `meshd.system.deletion`. Anything else needs a row here. The number after a module
+counts its raw deletions, so one more is noticed. A module without a number only writes, renames or truncates.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+
+from tests.test_imports import modules, nodes
+
+REASONS = {
+    "it is the mechanism, and its caller names the files": """
+        system.deletion:2 system.full_disk system.posix system.windows identity.state_folder:1""",
+    "a temporary folder that this process has made, or a file in it": """
+        cli.local_room:2 links.handshake models.assemble:4 models.carry_over:1 models.checkpoint models.draft_head_sources:1
+        models.gguf.convert models.gguf.writer models.hub_tensors models.manifest models.projector_sources:1 models.repair
+        models.sidecar_sources models.store:2 models.variant:1 install.archives:1 install.source_build
+        models.quantize.conversion sharing.fetch""",
+    "a file that this process has made under a new name": """
+        copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",
+    "a download's own file, in a folder that is named by a hash": """
+        models.downloads models.hub:2 models.hub_scatter models.incoming_sidecar:1 models.own_files models.qspec
+        models.quantize.writer install.downloads""",
+    "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
+        inference.worker.record_qspec:2 models.backup:2 models.repair_log models.shard:3""",
+    "a file of the store or the state folder by its exact name": """
+        cli.background models.pull models.registry:1 models.typed_names hosting.kept_models:1 hosting.last_range
+        gossip.beacons.counter gossip.seeds identity.block_list identity.local_key identity.mesh_key identity.read_key
+        invites.service:1 node.leaving:1 node.log_file:1 routing.memory upgrade.consent:1 upgrade.mailbox:2
+        room_list.service install.services.keepalive install.services.watchdog:1""",
+    "an environment that meshd has made, its link, or a package in it": """
+        install.bootstrap:5 install.engines:4 install.failed_trials:1 install.llama:3 install.overlay:1 install.removal:4
+        upgrade.builds:1 upgrade.service:1 upgrade.trial:1 fleet.device.environments:4 fleet.device.unpack""",
+    "a boot or system file that meshd wrote, by its exact name": """
+        install.services.launchd:2 install.services.script:1 install.services.systemd:1 install.services.task_scheduler:2
+        fleet.preparations:2""",
+    "what mass-equip keeps under exact names in its own folders": """
+        fleet.bundles:2 fleet.ledger:1 fleet.wheels fleet.device.library:4 fleet.device.outbox:2 fleet.device.pip:1
+        fleet.llama_builds fleet.device.places:4 fleet.device.preparing:1""",
+    "the same, and the state folder if `mass-equip remove --purge` asks for that": "fleet.device.main:4",
+    "no file: a setting of the kernel, and the text of --help": "inference.worker.process cli.help",
+}
+
+_DELETES = {"rmtree", "unlink", "rmdir", "removedirs"}
+_OVERWRITES = {"write_text", "write_bytes", "write_whole", "copyfile", "copytree", "copy2", "extractall", "ftruncate"}
+_QUALIFIED = {"os.replace", "os.rename", "os.truncate", "system.replace", "shutil.copy", "shutil.move"}
+_SHELL = re.compile(r"\A/bin/rm\Z|(^|[;&|] *)(rm -|Remove-Item)", re.MULTILINE)
+
+
+def _deletes(node: ast.AST) -> bool:
+    match node:
+        case ast.Attribute(attr=name):
+            return name in _DELETES or (name == "remove" and ast.unparse(node) == "os.remove")
+        case ast.ImportFrom(module="os" | "shutil", names=names):
+            return any(alias.name in {*_DELETES, "remove"} for alias in names)
+        case ast.List(elts=[ast.Constant(value="rm"), *_]):
+            return True
+        case ast.Constant(value=str(text)):
+            return bool(_SHELL.search(text))
+    return False
+
+
+def _overwrites(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(func=ast.Attribute(attr="open") | ast.Name(id="open"), args=arguments):
+            return any(isinstance(each, ast.Constant) and each.value in ("w", "wb", "w+b", "r+b") for each in arguments)
+        case ast.Attribute(attr=name) | ast.Name(id=name):
+            return name in _OVERWRITES or (
+                name in ("replace", "rename", "truncate", "copy", "move") and ast.unparse(node) in _QUALIFIED
+            )
+    return False
+
+
+def test_every_place_that_deletes_or_overwrites_has_a_reason() -> None:
+    rows = [row.partition(":") for text in REASONS.values() for row in text.split()]
+    listed = {f"meshd.{module}": int(count or 0) for module, _, count in rows}
+    paths = dict(modules())
+    found = {name: sum(map(_deletes, nodes(path))) for name, path in paths.items()}
+    assert {name: count for name, count in found.items() if count != listed.get(name, 0)} == {}
+    writing = {name for name, path in paths.items() if any(map(_overwrites, nodes(path)))}
+    assert writing - set(listed) == set()
+    assert set(listed) - set(paths) == set()
