@@ -25,7 +25,7 @@ from meshd.install.wheel import WHEEL_NAME, own_wheel
 from meshd.system.deletion import delete_own
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-_BESIDE = ("pyproject.toml", "README.md", "LICENSE")  # what a build needs beside the package
+_BESIDE = ("pyproject.toml", "setup.py", "README.md", "LICENSE")  # what a build needs beside the package
 
 
 @dataclass(frozen=True, slots=True)
