@@ -217,10 +217,17 @@ class Replica:
             self._sized = engine, kv_bytes
             engine.resize_kv(kv_bytes)
 
-    async def run(self, load: Loader, hand_over: HandOver, epoch: int) -> None:
-        """Take part in the election and run its engines, until cancelled."""
+    async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
+        """Take part in the election and run its engines, until cancelled. ``on_lost`` is told why an engine died."""
         config, spec = self._config, self._local.spec
-        self.supervisor = EngineSupervisor(load, self._show, hand_over)
+
+        def changed() -> None:
+            held = supervisor.held
+            if self._served.engine is not None and held.state == "failed":
+                on_lost(held.reason)
+            self._show()
+
+        supervisor = self.supervisor = EngineSupervisor(load, changed, hand_over)
         self.election = ElectionService(
             self._roster,
             self._log,

@@ -21,9 +21,10 @@ from meshd.election.capacity import check_fit
 from meshd.errors import EngineFailed, LocalError, MeshdError, ModelRefused, NotReady, StateError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.hosting import model
+from meshd.hosting.gpu_fallback import GpuFallback, Placing
 from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.load_stage import StageLoader, Weights, election_settings, log_worker_line
-from meshd.hosting.placement import on_processor, place
+from meshd.hosting.placement import Placement, on_processor, place
 from meshd.hosting.replica import NodeMemory, Replica
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
@@ -153,7 +154,9 @@ class ServingService:
         """
         async with trio.open_nursery() as nursery:
             served = (await self._find()).within(self._config.context)
-            self.placement, self.served.local = await place(self._config, served, self.placement), served
+            placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
+            self.placement = await placing()
+            self.served.local = served
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
@@ -170,7 +173,7 @@ class ServingService:
             )
             with self._memory.shared_with(replica):
                 self.served.changed.emit()
-                await self._elect(nursery, served, replica)
+                await self._elect(nursery, served, replica, placing)
 
     async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
         """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
@@ -274,26 +277,35 @@ class ServingService:
         self._trouble = error.message
         self._log.emit("failed", level="error", reason=error.message)
 
-    async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica) -> None:
+    async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:
         """Take part in the election of this model's ranges, until cancelled."""
         if self.lacking:
             await self._await_engine(nursery, served)
-            replica.placement = self.placement
+            self._move(replica, await placing())
         if self._config.layers is not None:
             settings = election_settings(self._config, served)
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
         weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
-        loader = StageLoader(
-            self._config,
-            served,
-            self.placement,
-            nursery,
-            weights=weights,
-            integrity=self.integrity,
-            roster=self._roster,
-            kv_bytes=replica.kv_bytes,
-        )
-        await replica.run(partial(self._load, weights, self._admission.proving(loader)), self._hand_over, self._epoch)
+
+        def loader_for(placement: Placement) -> Loader:
+            loader = StageLoader(
+                self._config,
+                served,
+                placement,
+                nursery,
+                weights=weights,
+                integrity=self.integrity,
+                roster=self._roster,
+                kv_bytes=replica.kv_bytes,
+            )
+            return self._admission.proving(loader)
+
+        load = GpuFallback(self.placement, loader_for=loader_for, place=placing, on_move=partial(self._move, replica))
+        await replica.run(partial(self._load, weights, load), self._hand_over, self._epoch, load.lost)
+
+    def _move(self, replica: Replica, placement: Placement) -> None:
+        self.placement = replica.placement = placement
+        self.served.changed.emit()
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Stay an entry until the engine is installed (`engine_supply`)."""
@@ -301,10 +313,8 @@ class ServingService:
         self._log.emit("failed", level="warning", reason=self.lacking)
         while self.lacking:
             await trio.sleep(LOOK_S)
-        self.placement = await place(self._config, served, self.placement)
         if self.served.text is None:  # a vocabulary that only the engine reads
             nursery.start_soon(self._keep_starting_text, nursery, served)
-        self.served.changed.emit()
 
     async def _load(
         self,
