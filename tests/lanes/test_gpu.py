@@ -1,0 +1,183 @@
+"""GPUs without a GPU: stand-ins that work, are slow or are broken in every way, and Vulkan on Mesa's software device."""
+
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+
+from meshd.config import Config
+from meshd.hosting import placement
+from meshd.inference.llama_engine import location
+from meshd.install import archives
+from meshd.install.archives import Archive, Download, Platform
+from meshd.install.engines import LlamaSources, install_engine
+from meshd.models.store import LocalModel, ModelStore
+from tests.conftest import ROOT
+from tests.fakes import gpu
+from tests.fakes.gpu import FAST, StandIn
+from tests.install.mirror import write_archive
+from tests.lanes.cache import run
+from tests.lanes.vulkan import vulkan_environment
+from tests.models.tiny_gguf import tiny_gguf
+from tests.quick_start import Newcomer
+from tests.rooms import meshd, until
+
+
+@pytest.fixture(scope="module")
+def backend(tmp_path_factory):
+    return gpu.build(tmp_path_factory.mktemp("backend"))
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return tiny_gguf(tmp_path_factory.mktemp("model") / "tiny.gguf", seed=4)
+
+
+@pytest.fixture(scope="module")
+def store(model):
+    pulled = meshd("pull", str(model), "--state-dir", str(model.parent))
+    assert pulled.returncode == 0, pulled.stderr
+    return ModelStore.under(model.parent)
+
+
+# --- the Quick start --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("stand_in", "why"),
+    [
+        (StandIn(fault="refuses"), "does not compute: Shared memory size too small"),
+        (StandIn(fault="aborts"), "does not compute: GPU error: the kernel was compiled for another driver"),
+        (StandIn(built_in=True, delay_ms=50), "is built in, and has only 0."),
+        (StandIn(fault="crashes"), "GPUs cannot be listed: it crashes"),
+        (StandIn(fault="miscomputes"), "does not compute: its results are wrong"),
+        (StandIn(fault="miscomputes", only_models=True), "computes layers 0..6 wrongly"),
+        (StandIn(fault="fails", only_models=True), "llama.cpp did not compute on the GPU"),
+        (StandIn(mb=100), "has room for 0 of"),
+    ],
+    ids=str,
+)
+def test_the_processor_answers_and_one_line_says_why(tmp_path, backend, model, stand_in, why):
+    with Newcomer(tmp_path, gpu.variables(backend, stand_in)) as user:
+        assert why in user.gets_an_answer_from_the_processor(model)
+
+
+@pytest.mark.parametrize("stand_in", [StandIn(), StandIn(built_in=True, delay_ms=FAST)], ids=str)
+def test_a_good_gpu_is_taken_without_a_word(tmp_path, backend, model, stand_in):
+    with Newcomer(tmp_path, gpu.variables(backend, stand_in)) as user:
+        assert user.gets_an_answer(model) == []
+        assert user.get("/status")["device"] == "vulkan"
+
+
+def test_a_second_gpu_comes_before_the_processor(tmp_path, backend, model):
+    with Newcomer(tmp_path, gpu.variables(backend, StandIn(8000, fault="aborts"), StandIn(2000))) as user:
+        (line,) = user.gets_an_answer(model)
+        assert line.startswith("tiny runs on Vulkan1, because Vulkan0")
+        assert user.get("/mesh/peers")["self"]["capacity_mb"] < 2000
+
+
+def test_a_gpu_that_hangs_is_given_up(backend, store, monkeypatch):
+    for name, value in gpu.variables(backend, StandIn(fault="hangs")).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(placement, "TRIAL_S", 3.0)
+    placed = trio.run(placement.place, Config(), LocalModel.stored(store.get("tiny")), placement.Placement(3000))
+    assert (placed.gpu, "the driver does not answer within 3 s" in placed.warning) == ("", True)
+
+
+def test_a_gpu_that_loads_but_dies_in_every_answer_is_left(tmp_path, backend, model):
+    def is_ready():
+        return user.get("/status")["state"] == "ready"
+
+    trigger = tmp_path / "broken"
+    with Newcomer(tmp_path, gpu.variables(backend, StandIn(fault="aborts", trigger=trigger))) as user:
+        user.gets_an_answer(model)
+        for _ in range(2):
+            assert user.get("/status")["device"] == "vulkan"
+            trigger.touch()
+            with ThreadPoolExecutor() as pool:
+                pool.submit(user.types, "ask", "Hello", "--max-tokens", "4")
+                until(lambda: not is_ready(), "the engine dies")
+                trigger.unlink()
+            until(is_ready, "the engine is back")
+        assert "failed twice while it computed" in user.gets_an_answer_from_the_processor(model)
+
+
+# --- an explicit device -----------------------------------------------------------------------------------------------
+
+
+def test_an_explicit_device_that_fails_its_trial_ends_the_node(tmp_path, backend, store):
+    user = Newcomer(tmp_path, gpu.variables(backend, StandIn(fault="aborts")))
+    done = user.types("start", "--model", "tiny", "--models-dir", store.root, "--device", "vulkan")
+    assert done.returncode == 2
+    assert "--device vulkan: Vulkan0 (Stand-in GPU) does not compute" in done.stderr
+    assert "--device cpu" in done.stderr
+
+
+def test_an_explicit_device_that_fails_with_the_model_is_not_replaced(tmp_path, backend, model):
+    variables = gpu.variables(backend, StandIn(fault="aborts", only_models=True))
+    with Newcomer(tmp_path, variables, 'device = "gpu"') as user:
+        done = user.types("run", model, "Hello there")
+        assert (done.returncode, done.stdout, "--device cpu" in done.stderr) == (1, "", True), done.stderr
+
+
+def test_an_explicit_device_is_taken_though_it_is_slow(tmp_path, backend, model):
+    with Newcomer(tmp_path, gpu.variables(backend, StandIn(built_in=True, delay_ms=5)), 'device = "gpu"') as user:
+        assert user.gets_an_answer(model) == []
+        assert user.get("/status")["device"] == "vulkan"
+
+
+# --- the installer ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("fault", "taken"), [("none", "gpu"), ("aborts", "cpu"), ("refuses", "cpu"), ("crashes", "cpu")]
+)
+def test_the_installer_keeps_an_archive_only_if_its_gpu_computes(
+    tmp_path, backend, monkeypatch, capsys, *, fault, taken
+):
+    def archive(name, driver, *more):
+        members = {path.name: path.read_bytes() for path in (*location.library_folder().glob("lib*"), *more)}
+        return Archive((Download(name, write_archive(tmp_path / name, members)),), driver)
+
+    pinned = archive("gpu", "vulkan", backend), archive("cpu", "")
+    monkeypatch.setenv("MESHD_TEST_GPUS", str(StandIn(fault=fault)))
+    monkeypatch.delenv("LLAMA_CPP_LIB_PATH", raising=False)
+    monkeypatch.setattr(archives, "ARCHIVES", {("Linux", "x86_64"): pinned})
+    monkeypatch.setattr(archives, "this_platform", lambda: Platform("Linux", "x86_64", ("vulkan",)))
+    monkeypatch.setattr(location, "engines_folders", lambda: [tmp_path / "engines"])
+    monkeypatch.setattr(location, "engines_folder", lambda: tmp_path / "engines")
+    monkeypatch.setattr(location, "compiled_folder", lambda: None)
+    assert [install_engine("gguf", LlamaSources(str(tmp_path))).how for _ in range(2)] == [f"from {taken}", ""]
+    said = capsys.readouterr().err
+    assert (said.count("fetching gpu"), said.count("not taken: gpu: ")) == (1, 0 if taken == "gpu" else 2)
+
+
+# --- backends that work -----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["stand-in", "vulkan"])
+def working(request, backend):
+    """The variables of a GPU that works."""
+    return vulkan_environment() if request.param == "vulkan" else gpu.variables(backend, StandIn())
+
+
+def test_the_tests_marked_gpu_pass(working):
+    files = [
+        path
+        for path in ROOT.glob("tests/**/test_*.py")
+        if "gpu_build" in path.read_text() and "lanes" not in path.parts
+    ]
+    command = [sys.executable, "-m", "pytest", "-q", "-m", "gpu", *files]
+    summary = run(*command, cwd=ROOT, env=os.environ | working).strip().splitlines()[-1]
+    print(summary)
+    assert " passed" in summary
+    assert "skipped" not in summary
+
+
+def test_the_selftest_passes(tmp_path, store, working):
+    done = Newcomer(tmp_path, working).types("selftest", "tiny", "--models-dir", store.root)
+    print(done.stdout)
+    assert (done.returncode, done.stdout.count("proof    passed")) == (0, 2)
+    assert "tiny" not in done.stdout
