@@ -12,6 +12,7 @@ import ctypes
 import errno
 import math
 import os
+import platform
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -54,6 +55,17 @@ def processor_features(root: Path = _ROOT) -> frozenset[str]:
     """The processor's extensions as Linux names them (``avx2``, ``asimddp``); none on other systems."""
     lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
     return frozenset(next((value.split() for key, _, value in lines if key.strip() in ("flags", "Features")), ()))
+
+
+def processor_name(root: Path = _ROOT) -> str:
+    """The processor's model, or the board's where Linux knows only that."""
+    lines = (line.partition(":") for line in _read(root / "proc/cpuinfo").splitlines())
+    names = [value.strip() for key, _, value in lines if key.strip() in ("model name", "Model", "Hardware")]
+    if names:
+        return names[-1]
+    brand = ctypes.create_string_buffer(128)
+    _sysctl_of_a_mac(b"machdep.cpu.brand_string", brand)
+    return brand.value.decode(errors="replace") or platform.processor() or platform.machine()
 
 
 def memory(root: Path = _ROOT) -> Memory:
@@ -103,10 +115,15 @@ def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
 def _performance_cores_of_a_mac() -> int:
     """0 on other systems."""
     count = ctypes.c_int()
-    size = ctypes.c_size_t(ctypes.sizeof(count))
-    if sys.platform == "darwin" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
-        sysctl(b"hw.perflevel0.physicalcpu", ctypes.byref(count), ctypes.byref(size), None, ctypes.c_size_t(0))
+    _sysctl_of_a_mac(b"hw.perflevel0.physicalcpu", count)
     return count.value
+
+
+def _sysctl_of_a_mac(name: bytes, value: ctypes.c_int | ctypes.Array[ctypes.c_char]) -> None:
+    """Read it into ``value``, which stays as it is on other systems."""
+    size = ctypes.c_size_t(ctypes.sizeof(value))
+    if sys.platform == "darwin" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
+        sysctl(name, ctypes.byref(value), ctypes.byref(size), None, ctypes.c_size_t(0))
 
 
 def core_wait_s(root: Path = _ROOT) -> float:

@@ -32,6 +32,7 @@ from meshd.cli import (
     rm,
     run_model,
     search,
+    selftest,
     service,
     show,
     stop,
@@ -132,6 +133,7 @@ app.command("verify", short_help="Hash the stored models, and repair them.")(ver
 app.command("cache", short_help="Show or erase the conversations on the disk.")(cache.cache)
 app.command("qspec", short_help="Re-record the answers that nodes are checked with.")(qspec.qspec)
 app.command("bench", short_help="Measure the room with one client and with several.")(bench.bench)
+app.command("selftest", short_help="Try this device's engine and GPUs, and print a report.")(selftest.selftest)
 app.command("elect", short_help="Which layers a further device should take.")(plan.elect)
 app.command("plan", short_help="Divide a model among devices that you describe.")(plan.plan)
 app.command("drain")(control.drain)

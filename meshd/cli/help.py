@@ -11,7 +11,7 @@ GROUPS: Final = {
     "Model Commands": ("show", "models", "cp", "rm", "verify", "cache", "qspec"),
     "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key"),
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
-    "Planning and Measuring Commands": ("demo", "bench", "plan", "elect"),
+    "Planning and Measuring Commands": ("demo", "selftest", "bench", "plan", "elect"),
 }
 EXAMPLES: Final = {
     "run": ("run smollm2-135m", 'run smollm2-135m "Why is the sky blue?"', "run ./model.gguf --here"),

@@ -1,0 +1,246 @@
+"""The self-test: runs some layers of a model on the processor and on each GPU, as a node would, and measures them.
+
+It needs no node and no network. A failure is a result, and the next device is tried all the same.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from meshd import device
+from meshd.admission.qspec import Expected
+from meshd.admission.self_check import ProvingLoader
+from meshd.admission.service import recorded_model
+from meshd.config import Config
+from meshd.errors import EngineFailed, MeshdError, ModelRefused, UsageError
+from meshd.hosting import placement
+from meshd.inference.engine import Engine, Run, Sampling
+from meshd.inference.engines import engine_of
+from meshd.inference.supervisor import compute
+from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.store import LocalModel, StoredModel
+from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
+
+MOST_BYTES: Final = 400 * MB  # of weights; a small board reads and computes so many in time
+_PROMPT: Final = 64
+_ANSWER: Final = 8
+_OTHERS: Final = 3  # sessions beside the one that is compared
+_KV_BYTES: Final = 128 * MB
+_CHOICE_S: Final = 10.0  # kept for the last step
+
+
+@dataclass(slots=True)
+class DeviceReport:
+    """What is known of one device. A field is None if the test did not get so far, and ``failure`` then says why.
+
+    ``exact``: a row has the same bits alone, in a batch and in a replay. ``speedup`` is over the processor, in a GPU's trial.
+    """
+
+    name: str
+    model: str = ""
+    kind: str = "processor"
+    free_mb: int | None = None
+    speedup: float | None = None
+    proven: bool | None = None
+    exact: bool | None = None
+    prompt_tokens_per_s: float | None = None
+    tokens_per_s: float | None = None
+    version: str = ""
+    build: str = ""
+    kernels: str = ""
+    arith: str = ""
+    warnings: list[str] = field(default_factory=list)
+    failure: str = ""
+
+
+def layers_to_try(model: StoredModel) -> LayerRange:
+    """As many of the first layers on this disk as `MOST_BYTES` allows, and at least one part. Raises MeshdError."""
+    spec = model.planned_spec
+    edges = spec.boundaries(model.stride)
+    for held in model.open().held():
+        inside = [edge for edge in edges if held.start <= edge <= held.end]
+        ranges = [LayerRange(inside[0], end) for end in inside[1:]]
+        if ranges:
+            return max((each for each in ranges if spec.weight_bytes(each) <= MOST_BYTES), key=len, default=ranges[0])
+    raise ModelRefused(f"no layers of {model.name} are on this disk: `meshd pull {model.name}` fetches them")
+
+
+class SelfTest:
+    """Tries ``model`` until ``limit_s`` has passed. ``on_device`` is told of each device before its turn. Raises MeshdError."""
+
+    def __init__(self, config: Config, model: StoredModel, limit_s: float, on_device: Callable[[str], None]) -> None:
+        self._config = config
+        self._model = model
+        self._limit_s = limit_s
+        self._on_device = on_device
+        self._kind = engine_of(model.spec.dtype)
+        self._expected = recorded_model(model.qspec, model.manifest.spec)
+        self.layers = layers_to_try(model)
+        self.devices = [DeviceReport("cpu", free_mb=device.memory().free // MB)]
+        self.no_gpus = ""  # why none could be listed
+        self.choice = ""  # what a node with these settings would do
+
+    async def run(self) -> None:
+        """Fill the report. Each device gets an equal share of the time that is left."""
+        end = trio.current_time() + self._limit_s - _CHOICE_S
+        await self._list_gpus((end - trio.current_time()) / 4)
+        for done, report in enumerate(self.devices):
+            self._on_device(report.name)
+            share_s = max(end - trio.current_time(), 0.0) / (len(self.devices) - done)
+            try:
+                with trio.fail_after(share_s):
+                    await self._try(report)
+            except trio.TooSlowError:
+                report.failure = f"it did not finish within {share_s:.0f} s: it hangs, or is very slow"
+            except MeshdError as error:
+                report.failure = error.message
+        if not self.no_gpus:
+            with trio.move_on_at(end + _CHOICE_S):
+                self.choice = await self._choice()
+
+    async def _list_gpus(self, limit_s: float) -> None:
+        if self._kind.gpus is None or not self._kind.may_have_gpus():
+            return
+        try:
+            with trio.fail_after(limit_s):
+                gpus = await placement.listed_by(self._kind.gpus)
+        except trio.TooSlowError:
+            self.no_gpus = f"GPUs cannot be listed: the driver does not answer within {limit_s:.0f} s"
+        except EngineFailed as error:
+            self.no_gpus = error.message
+        else:
+            for gpu in gpus:
+                kind = "built-in" if gpu.integrated else "dedicated"
+                self.devices.append(DeviceReport(gpu.name, gpu.model, kind, gpu.free_bytes // MB))
+
+    async def _choice(self) -> str:
+        faults = {report.name: "failed" for report in self.devices if report.failure}
+        local = LocalModel.stored(self._model)
+        try:
+            placed = await placement.place(self._config, local, placement.on_processor(self._config), faults)
+        except UsageError as error:
+            return error.message
+        return placed.warning or f"{local.spec.name} runs on {placed.gpu or 'the processor'}"
+
+    async def _try(self, report: DeviceReport) -> None:
+        gpu = "" if report.kind == "processor" else report.name
+        if gpu and self._kind.gpu_trial:
+            threads = self._config.threads or device.cores()
+            report.speedup = round(await placement.tried(self._kind.gpu_trial, gpu, threads), 2)
+        async with trio.open_nursery() as nursery:
+            try:
+                await _Exercise(await self._proven_engine(nursery, gpu), self._expected).fill(report)
+            except MeshdError as error:
+                report.failure = error.message
+            nursery.cancel_scope.cancel()  # ends the worker
+
+    async def _proven_engine(self, nursery: trio.Nursery, gpu: str) -> Engine:
+        spec = self._model.planned_spec
+        options = WorkerOptions(
+            dtype=spec.dtype,
+            threads=self._config.threads or 0,
+            deterministic=self._config.deterministic,
+            kernels=self._config.kernels,
+            kv_bytes=_KV_BYTES,
+            prefix_bytes=0,
+            gpu=gpu,
+        )
+
+        async def load(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+            del progress
+            folder = self._model.path
+            return await WorkerEngine.spawn(
+                nursery, folder, spec, layers, generation=generation, log=_ignore, options=options
+            )
+
+        async def expected(digest: str) -> Expected:
+            del digest
+            return self._expected
+
+        proving = ProvingLoader(
+            load, NodeId("selftest"), expected, enabled=True, rng=random.SystemRandom(), log=_ignore
+        )
+        return await proving(self.layers, 1, _ignore)
+
+
+def _ignore(*_: object) -> None:
+    """A failure repeats the line of the worker that matters."""
+
+
+class _Exercise:
+    """Runs one text through an engine in several ways. The text repeats a prompt of the model's qspec."""
+
+    def __init__(self, engine: Engine, expected: Expected) -> None:
+        self._engine = engine
+        case = expected.cases(engine.info.layers, engine.info.dtype, random.Random(1))[0]  # noqa: S311 - test data
+        self._row_bytes = len(case.rows) // len(case.prompt.ids)
+        self._text = case.rows * (_PROMPT + _ANSWER + _OTHERS)
+        self._sessions = (SessionId(f"selftest-{number}") for number in itertools.count())
+
+    async def fill(self, report: DeviceReport) -> None:
+        info = self._engine.info
+        report.proven = True
+        report.version = info.version
+        report.build = info.build
+        report.kernels = info.kernels
+        report.arith = info.arith
+        report.warnings = list(info.warnings)
+        await self._measure(report)
+        report.exact = await self._is_exact()
+        if info.deterministic and not report.exact:
+            report.failure = "it promises exact answers, but a row's bits depend on how it is computed"
+
+    async def _measure(self, report: DeviceReport) -> None:
+        info = self._engine.info
+        sampling = Sampling() if info.layers.end == info.spec.num_layers else None
+        session = next(self._sessions)
+        began = time.perf_counter()
+        await self._step(session, 0, _PROMPT, 0)
+        prompted = time.perf_counter()
+        for position in range(_PROMPT, _PROMPT + _ANSWER):
+            await self._step(session, position, 1, 1, sampling=sampling)
+        report.tokens_per_s = round(_ANSWER / (time.perf_counter() - prompted), 1)
+        report.prompt_tokens_per_s = round(_PROMPT / (prompted - began), 1)
+        self._engine.drop(session)
+
+    async def _is_exact(self) -> bool:
+        alone = await self._answer(0)
+        replayed = await self._step(next(self._sessions), 0, _PROMPT + _ANSWER, _ANSWER)
+        batched: dict[int, bytes] = {}
+        errors: list[MeshdError] = []
+
+        async def beside_others(shift: int) -> None:
+            try:
+                batched[shift] = await self._answer(shift)
+            except MeshdError as error:
+                errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for shift in range(1 + _OTHERS):
+                nursery.start_soon(beside_others, shift)
+        if errors:
+            raise errors[0]
+        return alone == replayed == batched[0]
+
+    async def _answer(self, shift: int) -> bytes:
+        """The answer's rows, computed one by one. The text begins ``shift`` rows later."""
+        session = next(self._sessions)
+        await self._step(session, 0, _PROMPT, 0, shift=shift)
+        positions = range(_PROMPT, _PROMPT + _ANSWER)
+        return b"".join([await self._step(session, position, 1, 1, shift=shift) for position in positions])
+
+    async def _step(
+        self, session: SessionId, start: int, n: int, emit: int, *, shift: int = 0, sampling: Sampling | None = None
+    ) -> bytes:
+        first = (start + shift) * self._row_bytes
+        rows = self._text[first : first + n * self._row_bytes]
+        layers = self._engine.info.layers
+        run = Run(session, layers, start, n, emit, _PROMPT, rows, _PROMPT + _ANSWER, sampling)
+        return (await compute(self._engine, run)).rows
