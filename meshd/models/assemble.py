@@ -39,6 +39,7 @@ from meshd.models.gguf.survey import survey_gguf
 from meshd.models.hub import SMALL_FILES, HubRepository, without_config
 from meshd.models.hub_scatter import ScatteredDownload
 from meshd.models.hub_tensors import HubGguf, open_hub_gguf
+from meshd.models.imports import refuse_damaged, refuse_dialect
 from meshd.models.manifest import MANIFEST_FILE, SidecarRecord, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.writer import Quantizer
@@ -77,23 +78,29 @@ def assemble(
     mmproj: Path | None,
 ) -> StoredModel:
     """Pull the whole model from its source, or make it of a stored one's files."""
-    with store.new_folder() as folder, disk_errors(store.root):
-        if isinstance(origin, StoredModel):
-            filled = _Filled(share_files(origin, folder), origin.manifest.survey)
-            source = replace(source, revision=origin.manifest.revision)
-            settle(folder)
-        else:
-            filled = _fill(source, origin, store, folder, report=report, settle=settle)
-            source = source if origin is None else replace(source, revision=origin.commit)
-        repository = origin if isinstance(origin, HubRepository) else None
-        if isinstance(origin, StoredModel) and mmproj is None:
-            projector = origin.manifest.projector
-        else:
+    repository = origin if isinstance(origin, HubRepository) else None
+    stored = origin if isinstance(origin, StoredModel) else None
+    projector = stored.manifest.projector if stored else None
+    draft_head = stored.manifest.draft_head if stored else None
+
+    def begin(folder: Path) -> None:
+        """Sidecars come before the weights: they may be parts of the weights' files, whose hashes then prove them too."""
+        nonlocal projector, draft_head
+        settle(folder)
+        if stored is None or mmproj is not None:
             projector = ProjectorSource(source, repository, store, report, warn).bring(folder, folder, mmproj)
-        if isinstance(origin, StoredModel):
-            draft_head = origin.manifest.draft_head
-        else:
+        if stored is None:
             draft_head = DraftHeadSource(source, repository, store, report, warn).bring(folder, folder)
+
+    with store.new_folder() as folder, disk_errors(store.root):
+        if stored is not None:
+            filled = _Filled(share_files(stored, folder), stored.manifest.survey)
+            source = replace(source, revision=stored.manifest.revision)
+            begin(folder)
+        else:
+            filled = _fill(source, repository, store, folder, report=report, settle=begin)
+        if repository is not None:
+            source = replace(source, revision=repository.commit, origin=replace(source.origin, etags=repository.etags))
         _finish(source, folder, filled, report, record, projector=projector, draft_head=draft_head)
         former = store.find(source.name)
         if former is None or not former.manifest.source.startswith(PACKAGED_SOURCE):
@@ -143,18 +150,23 @@ def _fill(
         filled.survey = survey_gguf(kept, folder) if kept else None
         settle(folder)
 
+    if source.local:
+        refuse_damaged(source, report)
     if source.mixture:
         _quantize(source, repository, store, folder, report=report, begin=begin)
-    elif source.kind == "gguf" and source.quantised:
-        model = open_gguf(Path(source.place))
-        filled.hashes = keep_gguf(model, folder, report, reserve, lambda: begin(model))
     elif source.kind == "gguf":
-        filled.hashes = convert_gguf(Path(source.place), folder, report, reserve, begin)
+        model = open_gguf(Path(source.place))
+        refuse_dialect(model)
+        if source.quantised:
+            filled.hashes = keep_gguf(model, folder, report, reserve, lambda: begin(model))
+        else:
+            filled.hashes = convert_gguf(model, folder, report, reserve, begin)
     elif source.kind == "folder" or repository is None:
         filled.survey = _copy_folder(Path(source.place), folder, report, settle, store)
     elif source.tag and source.quantised:
         with store.new_folder() as scratch:
             found = open_hub_gguf(repository, source.tag, scratch)
+            refuse_dialect(found.model)
             files = lay_out(found.model, folder)
         download = ScatteredDownload(repository, found.files, files)
         store.require_room(download.lacking_bytes)
@@ -164,6 +176,7 @@ def _fill(
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, report, begin)
+            refuse_dialect(fetched.found.model)
             filled.hashes = convert_gguf(fetched.found.model, folder, report, fetched.reserve, fetched.fetch)
     else:
         for path in repository.fetch_small():
@@ -285,7 +298,8 @@ def _finish(
     manifest = make_manifest(folder, source.name, origin, report, filled.hashes, survey=filled.survey)
     remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
-    write_manifest(folder, replace(manifest, revision=revision, projector=projector, draft_head=draft_head))
+    manifest = replace(manifest, revision=revision, origin=source.origin)
+    write_manifest(folder, replace(manifest, projector=projector, draft_head=draft_head))
     opened = open_folder(folder)
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0

@@ -24,6 +24,7 @@ from meshd.models.manifest import SidecarRecord
 from meshd.models.names import plain_quantisation
 from meshd.models.sidecar_sources import SidecarSource, likeness, names_beside
 from meshd.models.sidecars import DRAFT_HEAD, record_of
+from meshd.models.source_hashes import require_stated
 
 ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
 """Those whose head is one block of attention behind the final norm. Tests compare each with llama.cpp's own use of it."""
@@ -81,9 +82,17 @@ class DraftHeadSource(SidecarSource):
         yield from sorted(self._named_after(own, heads, names), key=order)
 
     def _open(self, name: str, scratch: Path) -> tuple[Gguf, _Read]:
+        """A head within the model's file is checked with that file, and one beside it here."""
         if (repository := self._repository) is None:
-            return open_gguf(Path(self._source.place).with_name(name)), GgufTensor.pieces
-        parts = next((files for files in repository.gguf_models().values() if name in files), (name,))
+            path = Path(self._source.place).with_name(name)
+            if _NAME.fullmatch(name):
+                require_stated([path], self._source.hashes, self._tell)
+            return open_gguf(path), GgufTensor.pieces
+        parts = next((files for files in repository.gguf_models().values() if name in files), None)
+        if parts is None:
+            remote = repository.require(name)
+            self._store.require_room(repository.lacking_bytes([remote]))
+            return open_gguf(repository.fetch([remote], self._tell)[0]), GgufTensor.pieces
         found = open_hub_files(repository, parts, scratch)
         return found.model, lambda tensor: repository.stream(found.files[tensor.file], tensor.start, tensor.end)
 

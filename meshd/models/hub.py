@@ -30,7 +30,7 @@ from meshd.models.checkpoint import (
     parse_json_untrusted,
     unindexed_files,
 )
-from meshd.models.files import Progress, file_sha256
+from meshd.models.files import Progress
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.hub_choice import HEAD_BYTES, choose_gguf, gguf_models, is_gguf_model
 from meshd.models.manifest import TOKENIZER_FILES
@@ -38,13 +38,16 @@ from meshd.models.names import nearest_model
 from meshd.models.other_stores import cached_file
 from meshd.models.own_files import note_fetched
 from meshd.models.proxies import settle_proxies, suspects
+from meshd.models.source_hashes import Excerpt, FileCheck, is_hash
 from meshd.models.spec import refuse_unsafe
 from meshd.models.tokenizer_json import SENTENCEPIECE_FILE, TOKENIZER_FILE
 
 SMALL_FILES: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 
-ATTEMPTS = 5  # consecutive, without progress
-PAUSE_S = 1.0
+ATTEMPTS = 25  # consecutive, without progress: they outlast ten minutes without a network
+FEW_ATTEMPTS: Final = 5  # until the hub has answered once, and after a refusal
+PAUSE_S = 1.0  # it doubles with each attempt
+LONGEST_PAUSE_S: Final = 30.0
 TIMEOUT_S = 20.0  # without a byte
 WAITS: Final = 20  # consecutive rate-limit waits
 LONGEST_WAIT_S: Final = 900.0  # the hub counts requests in windows of five minutes
@@ -55,13 +58,11 @@ _NO_REASON: Final = (
     " without a reason. A private model needs a token in HF_TOKEN that may read it; else a proxy or firewall may refuse"
 )
 _NO_CONNECTION: Final = {"ConnectError", "ConnectTimeout", "ProxyError"}
-_BROKEN_LINE: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError"}
+_BROKEN_LINE: Final = {"NetworkError", "TimeoutException", "RemoteProtocolError", "ProxyError", "SSLError"}
 _READ_BYTES: Final = 4 << 20
 _FOR_NOW: Final = (408, 425, 429)  # retryable statuses
 
 T = TypeVar("T")
-
-_SHA256: Final = re.compile(r"[0-9a-f]{64}\Z")
 
 
 def default_endpoint() -> str:
@@ -70,7 +71,7 @@ def default_endpoint() -> str:
 
 
 class DamagedDownload(LocalError):
-    """A file came with another SHA-256 than the hub announced."""
+    """A file came with another hash than the hub announced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,10 @@ class RemoteFile:
 
 
 class HubRepository:
-    """One repository at one commit, fetched into ``partial``. ``revision``: a branch, tag or commit. ``warn`` reports delays."""
+    """One repository at one commit, fetched into ``partial``. ``revision``: a branch, tag or commit. ``warn`` reports delays.
+
+    Unless ``patient``, a question is asked only once.
+    """
 
     def __init__(
         self,
@@ -93,18 +97,27 @@ class HubRepository:
         endpoint: str | None = None,
         revision: str = "",
         warn: Callable[[str], None] = lambda _: None,
+        *,
+        patient: bool = True,
     ) -> None:
         self.repository = repository
         self.partial = partial
         self.endpoint = endpoint or default_endpoint()
         self.commit = revision or "main"  # the commit's own id after the first answer
         self._warn = warn
-        self._reads_cache = not revision or bool(
-            re.fullmatch(r"[0-9a-f]{40}", revision)
-        )  # @main gets past a damaged one
+        self._patient = patient
         self._described: dict[str, RemoteFile | None] = {}
         self._names: list[str] | None = None
         self._reached = False
+        self._answered = False
+        self._cached: dict[RemoteFile, Path | None] = {}
+        self.excerpts: dict[RemoteFile, list[Excerpt]] = {}  # what was read of each file since its last check
+        self.unproven: set[RemoteFile] = set()  # files of which weights were read in parts: see `prove`
+
+    @property
+    def etags(self) -> dict[str, str]:
+        """The version of each file that was asked for so far; "" for one that does not exist."""
+        return {name: remote.etag if remote else "" for name, remote in self._described.items()}
 
     def find_commit(self) -> str:
         """The commit that the revision stands for now."""
@@ -229,7 +242,7 @@ class HubRepository:
 
         settle_proxies(self.endpoint)
         try:
-            return self._with_retries(ask)
+            return self._with_retries(ask) if self._patient else ask()
         except errors.GatedRepoError as error:
             raise ModelRefused(
                 f"{self.repository} is gated: accept its terms on {self.endpoint}, then set HF_TOKEN"
@@ -258,20 +271,28 @@ class HubRepository:
 
     def _with_retries(self, ask: Callable[[], T]) -> T:
         """Call ``ask`` again after a failure that may pass. If no connection was ever made, the device is offline."""
-        for attempt in range(ATTEMPTS - 1):
+        failures = 0
+        while True:
             try:
                 answer = self._patiently(ask)
             except Exception as error:  # as in _ask
                 self._reached |= not _kinds(error) & _NO_CONNECTION
-                if not (self._reached and _may_pass(error)):
+                failures += 1
+                if not (self._reached and _may_pass(error) and self._pause(failures, error)):
                     raise
-                if attempt == 0:
-                    self._warn("the model hub does not answer; trying again")
-                time.sleep(PAUSE_S * 2**attempt)
             else:
-                self._reached = True
+                self._reached = self._answered = True
                 return answer
-        return self._patiently(ask)
+
+    def _pause(self, failures: int, error: Exception) -> bool:
+        """Wait for the next attempt. Returns False if there is none."""
+        may_return = self._answered and _may_pass(error)
+        if failures >= (ATTEMPTS if may_return else min(ATTEMPTS, FEW_ATTEMPTS)):
+            return False
+        if failures == 1:
+            self._warn(f"the model hub does not answer ({error_line(error)}); trying again")
+        time.sleep(min(PAUSE_S * 2 ** (failures - 1), LONGEST_PAUSE_S))
+        return True
 
     def _patiently(self, ask: Callable[[], T]) -> T:
         """Call ``ask``, retrying after each rate-limit wait that the hub requests."""
@@ -306,8 +327,8 @@ class HubRepository:
         """Download and verify a file, resuming a partial one."""
         whole, part = self._whole(remote), self._part(remote)
         note_fetched(self.partial / _key(remote), remote.name)
-        if whole.is_file():
-            return whole
+        if whole.is_file():  # an earlier pull may have left it, so it is checked again
+            whole.replace(part)
         whole.parent.mkdir(parents=True, exist_ok=True)
         if part.is_file() and part.stat().st_size > remote.size_bytes:
             part.unlink()
@@ -316,54 +337,83 @@ class HubRepository:
                 file.write(piece)
                 if report is not None:
                     report.at(file.tell())
+        check = self.check_of(remote)
+        check.read(part)
         try:
-            self.require_intact(remote, file_sha256(part))
+            self.require_intact(remote, check)
         except DamagedDownload:
             part.unlink()
             raise
         part.replace(whole)
         return whole
 
-    def require_intact(self, remote: RemoteFile, sha256: str) -> None:
-        """Raise DamagedDownload unless ``sha256`` is the file's. A mirror's etags may be no hashes, and then say nothing."""
-        if _SHA256.match(remote.etag) and sha256 != remote.etag:
-            raise DamagedDownload(f"{self.repository}/{remote.name} came damaged (its SHA-256 is another); pull again")
+    def check_of(self, remote: RemoteFile) -> FileCheck:
+        """The check of a whole file, and of all that was read of it so far."""
+        return FileCheck(remote.etag, remote.size_bytes, self.excerpts.get(remote, ()))
+
+    def require_intact(self, remote: RemoteFile, check: FileCheck) -> None:
+        """Raise DamagedDownload unless the whole file has passed its check."""
+        self.excerpts.pop(remote, None)
+        self.unproven.discard(remote)
+        if not check.passed:
+            raise DamagedDownload(
+                f"{self.repository}/{remote.name} came damaged: it lacks the hash that {self.endpoint} states; pull again"
+            )
+
+    def prove(self) -> None:
+        """Read the `unproven` files whole, since only that shows whether their parts were intact."""
+        for remote in list(self.unproven):
+            for _ in self.stream_checked(remote):
+                pass
 
     def stream_checked(self, remote: RemoteFile) -> Iterator[bytes]:
-        """Stream a whole file. The last piece comes only if all of it was intact."""
-        total, done = hashlib.sha256(), 0
+        """Stream a whole file. Raises DamagedDownload at its end."""
+        check = self.check_of(remote)
         for piece in self.stream(remote, 0, remote.size_bytes):
-            total.update(piece)
-            done += len(piece)
-            if done == remote.size_bytes:
-                self.require_intact(remote, total.hexdigest())
+            check.update(piece)
             yield piece
+        self.require_intact(remote, check)
 
     def stream(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it. Retries while attempts make progress."""
-        at, failures = start, 0
-        if self._reads_cache and (cached := cached_file(self.repository, remote.etag, remote.size_bytes)):
-            with cached.open("rb") as file:
-                file.seek(start)
-                while piece := file.read(min(end - at, _READ_BYTES)):
-                    at += len(piece)
-                    yield piece
+        """Stream bytes ``[start, end)`` of a file, from the hub's cache if that has it intact."""
+        excerpt = Excerpt(start, start)
+        self.excerpts.setdefault(remote, []).append(excerpt)
+        cached = self._in_cache(remote) if start < end else None
+        for piece in _read_range(cached, start, end) if cached else self._download(remote, start, end):
+            excerpt.extend(piece)
+            yield piece
+
+    def _in_cache(self, remote: RemoteFile) -> Path | None:
+        if remote not in self._cached:
+            path = cached_file(self.repository, remote.etag, remote.size_bytes) if is_hash(remote.etag) else None
+            if path is not None and not FileCheck(remote.etag, remote.size_bytes).read(path):
+                self._warn(f"{remote.name} is damaged in the hub's cache ({path}), so it is downloaded")
+                path = None
+            self._cached[remote] = path
+        return self._cached[remote]
+
+    def _download(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
+        """Ask for the rest after each break. The attempts are counted from the last byte that came."""
+        at = start
+        failures = 0
         while at < end:
             before = at
             try:
                 for piece in self._receive(remote, at, end):
                     at += len(piece)
+                    failures = 0
                     yield piece
+                if at == before:
+                    raise EOFError("the answer was empty")
             except LocalError:
                 raise
             except Exception as error:  # as in _ask
-                failures = 1 if at > before else failures + 1
-                if failures >= ATTEMPTS:
+                failures += 1
+                if not self._pause(failures, error):
                     raise LocalError(
                         f"{self.repository}/{remote.name}: the download broke ({error_line(error)}); "
                         "pull again to go on from there"
                     ) from error
-                time.sleep(PAUSE_S)
 
     def _receive(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
         """Stream one response, of at most `RANGE_BYTES` if the server gives ranges, until it ends or fails."""
@@ -457,6 +507,13 @@ def _kinds(error: Exception) -> set[str]:
 def _may_pass(error: Exception) -> bool:
     status = getattr(getattr(error, "response", None), "status_code", None)
     return status in (408, 500, 502, 503, 504) or bool(_kinds(error) & _BROKEN_LINE)
+
+
+def _read_range(path: Path, start: int, end: int) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        file.seek(start)
+        for at in range(start, end, _READ_BYTES):
+            yield file.read(min(end - at, _READ_BYTES))
 
 
 def _key(remote: RemoteFile) -> str:

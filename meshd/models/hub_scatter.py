@@ -77,7 +77,7 @@ class ScatteredDownload:
             done += remote.size_bytes
         done = 0
         for remote, extents in self._extents.items():
-            whole = hashlib.sha256()
+            whole = self._repository.check_of(remote)
             for extent in extents:
                 own = hashlib.sha256()
                 for piece in _read(extent):
@@ -87,7 +87,7 @@ class ScatteredDownload:
                 tell("hash", done + extent.end, total)
             done += remote.size_bytes
             try:
-                self._repository.require_intact(remote, whole.hexdigest())
+                self._repository.require_intact(remote, whole)
             except DamagedDownload:
                 downloads.discard(self.folder)
                 raise

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -134,23 +135,28 @@ def fetch_layers(
         shard.pause()
 
 
-def read_places(
-    repository: HubRepository, places: Sequence[Place], *, checked: bool = False
-) -> Iterator[tuple[Place, bytes]]:
-    """The bytes of ``places``, one place after the other in their order. ``checked``: a file whose tensors are all wanted must
-    have the hub's SHA-256."""
+def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
+    """The bytes of ``places``, one place after the other in their order. Nothing vouches for them yet: the caller compares them
+    with a manifest, or has the repository `prove` them."""
     at = 0
     while at < len(places):
         until = at + 1
         while until < len(places) and _follows(places[until - 1], places[until]):
             until += 1
         run = places[at:until]
-        file, start, end = run[0].file, run[0].start, run[-1].end
-        if checked and start <= _GAP_BYTES and end == file.size_bytes:
-            yield from _split(run, 0, repository.stream_checked(file))
-        else:
-            yield from _split(run, start, repository.stream(file, start, end))
+        repository.unproven.add(run[0].file)
+        yield from _split(run, run[0].start, repository.stream(run[0].file, run[0].start, run[-1].end))
         at = until
+
+
+def read_checked(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
+    """`read_places` for ascending places, of which each file is read whole. Its last wanted piece comes only if it was intact."""
+    for file, run in groupby(places, lambda place: place.file):
+        held: list[tuple[Place, bytes]] = []
+        for part in _split(list(run), 0, repository.stream_checked(file)):
+            yield from held
+            held = [part]
+        yield from held
 
 
 def _follows(first: Place, second: Place) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -56,6 +56,15 @@ class SidecarRecord:
 
 
 @dataclass(frozen=True, slots=True)
+class Origin:
+    """What a later pull needs to bring the model up to date."""
+
+    revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
+    etags: dict[str, str] = field(default_factory=dict)  # of the hub's files that it was made of; "" for an absent one
+    own: tuple[str, ...] = ()  # the parts that the user gave: "template", "projector"
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
     """The record of a stored model. ``spec.name`` is the name it was pulled under."""
 
@@ -68,6 +77,7 @@ class Manifest:
     projector: SidecarRecord | None = None
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
+    origin: Origin | None = None
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -179,6 +189,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             projector=_sidecar(document, "projector"),
             draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
+            origin=msgspec.convert(document.get("origin"), Origin | None),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error
@@ -195,7 +206,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
 
 
 def _spec(value: Mapping[str, Any]) -> ModelSpec:
-    known = {field.name for field in fields(ModelSpec)}
+    known = {each.name for each in fields(ModelSpec)}
     if set(value) != known:
         raise ValueError(f"spec has other fields: {sorted(known.symmetric_difference(value))}")
     naturals = (

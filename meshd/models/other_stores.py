@@ -1,15 +1,14 @@
 """Finds the models that Ollama, LM Studio and the hub's cache hold on this device, so that a pull need not download them.
 
-It only reads their folders. What is unreadable, unfinished or damaged there counts as absent. Blocking.
+It only reads their folders. What is unreadable or unfinished there counts as absent. Blocking.
 """
 
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,13 +18,14 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_c
 from meshd.models.gguf.reader import gguf_parts
 from meshd.models.hub_choice import choose_gguf, gguf_models
 from meshd.models.names import without_host
+from meshd.models.ollama_store import OllamaModel, ollama_models
 from meshd.vocabulary import is_model_name
 
 OLLAMA: Final = "Ollama"
+LM_STUDIO: Final = "LM Studio"
 HUB_CACHE: Final = "the hub's cache"
 
 _OLLAMA_SERVICE: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
-_LAYER: Final = "application/vnd.ollama.image."
 _SEES: Final = ("completion", "vision")
 _UNREADABLE: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, AttributeError, RuntimeError)
 
@@ -39,10 +39,16 @@ class FoundModel:
     path: Path
     size_bytes: int
     gguf: bool = True
-    projector: Path | None = None  # only Ollama's; others lie beside the model
     repository: str = ""  # of the hub's cache, like the commit
     commit: str = ""
     capabilities: tuple[str, ...] = ()  # as far as small files tell them
+    ollama: OllamaModel | None = None
+    hashes: Mapping[Path, str] = field(default_factory=dict)  # LM Studio's; the others name their files after them
+
+    @property
+    def projector(self) -> Path | None:
+        """Only Ollama's; others lie beside the model. Raises ModelRefused."""
+        return next(iter(self.ollama.blobs("projector")), None) if self.ollama else None
 
     @property
     def can(self) -> Sequence[str]:
@@ -58,9 +64,11 @@ class FoundModel:
 def found_models() -> list[FoundModel]:
     """All models of other programs."""
     found = [model for root in _ollama_roots() for model in _of_ollama(root)]
+    hashes = _lm_studio_hashes()
     for root in _lm_studio_roots():
         for folder in _folders(root, "*/*"):
-            found += _ggufs("LM Studio", f"{folder.parent.name}/{folder.name}", folder)
+            models = _ggufs(LM_STUDIO, f"{folder.parent.name}/{folder.name}", folder)
+            found += [replace(model, hashes=hashes) for model in models]
     for folder in _folders(hub_cache(), "models--*"):
         found += _of_hub_cache(folder)
     return [model for model in found if is_model_name(model.name)]
@@ -82,9 +90,10 @@ def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
     same = _in_repository((hub_names(typed) or (typed,))[0], found)
     if same or typed.lower() == BUILT_IN:  # that name always means the makers' weights
         return same
-    ollamas = (model for model in found if model.owner == OLLAMA and _spells(typed, model.name))
+    ollamas = [model for model in found if model.owner == OLLAMA and _spells(typed, model.name)]
+    ollamas.sort(key=lambda model: model.name.lower() != typed.lower())
     alike = [model for model in found if row and model.gguf and title_of(model.name.partition(":")[0]) == row.title]
-    other = next(ollamas, None) or _choose([model for model in alike if "/" in model.name], quantisation)
+    other = next(iter(ollamas), None) or _choose([model for model in alike if "/" in model.name], quantisation)
     return other and replace(other, name=typed)
 
 
@@ -130,33 +139,34 @@ def _ollama_roots() -> list[Path]:
 
 
 def _of_ollama(root: Path) -> Iterator[FoundModel]:
-    """Ollama keeps ``manifests/HOST/OWNER/MODEL/TAG``, whose layers are files in ``blobs``."""
-    for folder in _folders(root / "manifests", "*/*/*"):
-        owner = "" if folder.parent.name == "library" else f"{folder.parent.name}/"
-        for manifest in sorted(folder.glob("*")):
-            with suppress(*_UNREADABLE):
-                layers = {layer["mediaType"].removeprefix(_LAYER): layer for layer in _json(manifest)["layers"]}
-                if "adapter" not in layers:  # without its LoRA it would be another model
-                    name = f"{owner}{folder.name}:{manifest.name}".removesuffix(":latest")
-                    model = _blob(root, layers["model"])
-                    projector = _blob(root, layers["projector"]) if "projector" in layers else None
-                    can = _SEES if projector else ()
-                    yield FoundModel(OLLAMA, name, model, model.stat().st_size, projector=projector, capabilities=can)
+    for name, model in ollama_models(root).items():
+        with suppress(*_UNREADABLE):
+            weights = model.blobs("model")[-1]
+            can = _SEES if model.blobs("projector") else ()
+            yield FoundModel(OLLAMA, name, weights, weights.stat().st_size, capabilities=can, ollama=model)
 
 
-def _blob(root: Path, layer: dict[str, Any]) -> Path:
-    path = root / "blobs" / str(layer["digest"]).replace(":", "-")
-    if not re.fullmatch(r"sha256:[0-9a-f]{64}", layer["digest"]) or not os.access(path, os.R_OK):
-        raise ValueError("no such blob")
-    if layer.get("size", path.stat().st_size) != path.stat().st_size:
-        raise ValueError("the blob is cut")
-    return path
-
-
-def _lm_studio_roots() -> list[Path]:
+def _lm_studio_homes() -> list[Path]:
     homes = [_path("~/.lmstudio"), _path("~/.cache/lm-studio")]
     with suppress(*_UNREADABLE):
         homes.insert(0, _path(_path("~/.lmstudio-home-pointer").read_text(encoding="utf-8").strip()))
+    return homes
+
+
+def _lm_studio_hashes() -> dict[Path, str]:
+    """The SHA-256 of the files that LM Studio remembers downloading."""
+    hashes = {}
+    for home in _lm_studio_homes():
+        with suppress(*_UNREADABLE):
+            jobs = _json(home / ".internal/download-jobs-info.json")["jobs"]
+            for task in (task for job in jobs for task in job.get("tasks") or ()):
+                with suppress(*_UNREADABLE):
+                    hashes[Path(task["request"]["savePath"]).resolve()] = task["request"]["sha256"].lower()
+    return hashes
+
+
+def _lm_studio_roots() -> list[Path]:
+    homes = _lm_studio_homes()
     roots = [home / "models" for home in homes]
     for home in homes:
         with suppress(*_UNREADABLE):

@@ -22,6 +22,7 @@ from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector
 from meshd.models.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
 from meshd.models.sidecars import PROJECTOR, record_of
+from meshd.models.source_hashes import require_stated
 
 _BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
 _HEADER_BYTES: Final = 1 << 20
@@ -59,6 +60,7 @@ class ProjectorSource(SidecarSource):
         target.unlink(missing_ok=True)  # it may be a hard link to that of a stored model
         if given is not None or self._source.kind == "gguf":
             if path := given or self._beside(place, config):
+                require_stated([path], self._source.hashes, self._tell)
                 self._store.require_room(path.stat().st_size)
                 shutil.copyfile(path, target)
         elif self._source.mixture:

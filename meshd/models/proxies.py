@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import os
 import ssl
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 from urllib.request import proxy_bypass
@@ -15,12 +18,16 @@ from urllib.request import proxy_bypass
 from meshd.errors import LocalError
 
 _UNDERSTOOD: Final = ("http", "https", "socks5", "socks5h")
-_CERTIFICATES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+_OF_PIP: Final = ("PIP_CERT", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE")
+_CERTIFICATES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR", *_OF_PIP)
 _UNREADABLE: Final = (FileNotFoundError, IsADirectoryError, PermissionError, ssl.SSLError)
 
 
 def settle_proxies(endpoint: str) -> None:
-    """Rewrite or remove the proxy variables that the client would stumble over. Raises if ``endpoint`` needs such a proxy."""
+    """Rewrite or remove the proxy variables that the client would stumble over. Raises if ``endpoint`` needs such a proxy.
+
+    The client also gets the certificates that pip is told to trust, whose variables it does not read.
+    """
     used = _proxy_for(endpoint)
     for name in _variables("http", "https", "all"):
         scheme, found, rest = os.environ[name].partition("://")
@@ -32,6 +39,37 @@ def settle_proxies(endpoint: str) -> None:
                     f"{name} names a proxy of the kind {scheme[:20]}: meshd can use http, https and socks5"
                 )
             del os.environ[name]
+    if any(map(os.environ.get, _OF_PIP)):
+        with suppress(OSError, ValueError, ImportError):  # the request fails in the same way, and names the cause
+            _use_named_certificates()
+
+
+@cache
+def _use_named_certificates() -> None:
+    import huggingface_hub  # noqa: PLC0415  heavy, and not for the daemon
+
+    usual = huggingface_hub.get_session()
+    settings = {"event_hooks": usual.event_hooks, "follow_redirects": True, "timeout": usual.timeout}
+    huggingface_hub.set_client_factory(lambda: type(usual)(verify=_named_certificates(), **settings))
+
+
+def _named_certificates() -> ssl.SSLContext:
+    """The usual ones, and those that any of the variables names."""
+    import certifi  # noqa: PLC0415  it comes with the hub's client
+
+    context = ssl.create_default_context()
+    places = {os.environ[name]: name for name in reversed(_CERTIFICATES) if os.environ.get(name)}
+    context.load_verify_locations(certifi.where())
+    for place, name in places.items():
+        path = Path(place).expanduser()
+        try:
+            if path.is_dir() or name == "SSL_CERT_DIR":
+                context.load_verify_locations(capath=path)
+            else:
+                context.load_verify_locations(path)
+        except OSError as error:
+            raise LocalError(f"the certificates that {name} names cannot be read: {error.strerror}") from None
+    return context
 
 
 def suspects(endpoint: str, error: BaseException) -> str:
@@ -39,6 +77,8 @@ def suspects(endpoint: str, error: BaseException) -> str:
     named = [name for name in _CERTIFICATES if os.environ.get(name)]
     if named and (isinstance(error, _UNREADABLE) or "CERTIFICATE" in str(error).upper()):
         return f"check the certificates that {named[0]} names"
+    if "CERTIFICATE" in str(error).upper():
+        return "check this device's date, and name the certificate of a proxy in PIP_CERT"
     if proxy := _proxy_for(endpoint):
         return f"check the proxy that {proxy} names, or add {urlsplit(endpoint).hostname} to no_proxy"
     return "is this device online? HF_ENDPOINT names a mirror"

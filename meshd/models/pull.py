@@ -10,15 +10,14 @@ ModelRefused, StoreFull, StateError, LocalError (network), UsageError.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import replace
-from functools import partial
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from meshd.dtypes import SAFETENSORS
-from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull, UsageError
 from meshd.models import backup, downloads, repair_log
 from meshd.models.assemble import PACKAGED_SOURCE, Record, assemble, download_key, partial_folder, prepare_small_files
 from meshd.models.catalog import is_short_name
@@ -28,19 +27,21 @@ from meshd.models.draft_head_sources import DraftHeadSource
 from meshd.models.files import Progress, disk_errors
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.hub import SMALL_FILES, HubRepository
-from meshd.models.hub_search import about
+from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import fetch_layers, find_places
-from meshd.models.manifest import MANIFEST_FILE, read_manifest
-from meshd.models.names import find_model, is_imported, without_host
-from meshd.models.other_stores import OLLAMA, FoundModel, find_elsewhere
+from meshd.models.imports import is_complete, is_import, refuse_worse, source_of, take_preset, warn_of_dialect
+from meshd.models.manifest import MANIFEST_FILE, Origin, read_manifest
+from meshd.models.names import find_model, is_imported
+from meshd.models.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
+from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.projector_sources import ProjectorSource
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
-from meshd.models.repair import repair_from_source
+from meshd.models.repair import remembered_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of, shard_key
 from meshd.models.sources import Source, fingerprint, is_on_disk, recognise, to_quantize
 from meshd.models.store import ModelStore, StoredModel
+from meshd.models.updates import Update, could_not_look, has_changed, is_newer_on_hub, own_parts, was_copied_from
 from meshd.models.variant import Variant
 from meshd.vocabulary import LayerRange
 
@@ -51,6 +52,7 @@ TryOut = Callable[[Path], None]
 """Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them."""
 
 _LOCK_WAIT_S: Final = 6 * 3600.0
+_NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
 
 
 def pull(
@@ -69,8 +71,10 @@ def pull(
     try_out: TryOut | None = None,
     quantize: str | None = None,
     room: Mapping[str, str] | None = None,
+    update: Update = Update.LOCAL,
 ) -> StoredModel:
-    """Pull ``name`` into ``store`` and return it, verified. A stored model is only checked, and repaired.
+    """Pull ``name`` into ``store`` and return it, verified. A stored model is checked and repaired, unless its source has a
+    newer one (see `Update`).
 
     ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
     instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
@@ -78,169 +82,252 @@ def pull(
     ``quantize``: a checkpoint becomes a GGUF of this mixture. ``room``: the digests of the room's models by name. A short name
     keeps the meaning that it has there, whatever file another program holds for it.
     """
-    report, warn = progress or (lambda *_: None), warn or (lambda _: None)
-    take = partial(
-        _pull,
-        store=store,
-        report=report,
+    job = _Pull(
+        store,
+        report=progress or (lambda *_: None),
         record=record,
-        warn=warn,
+        warn=warn or (lambda _: None),
+        endpoint=endpoint,
+        quantised=quantised,
         layers=layers,
         accept=accept,
+        reuse=reuse,
         variant=variant,
         try_out=try_out,
+        update=update if layers is None and "@" not in _without_dtype(name) else Update.LOCAL,
     )
     if quantize is not None:
-        return take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint), reuse=reuse)
-    on_disk = is_on_disk(name)
-    found = None if on_disk else find_elsewhere(name, quantised=quantised)
-    meant = find_model(name, room) if room and is_short_name(name) and not on_disk and variant is None else None
+        return job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
+    if is_on_disk(name):
+        return job.from_source(name)
+    found = find_elsewhere(name, quantised=quantised)
+    meant = find_model(name, room) if room and is_short_name(name) and variant is None else None
     if room and meant and is_imported(meant) and quantised:
-        held = store.find(meant)
-        whole = held and held.spec.digest == room[meant] and _intact(held, layers, endpoint, report, warn)
-        return held if held and whole else _import_again(meant, room[meant], found, take, record)
+        return job.as_in_room(meant, room[meant], found)
     if meant and found and is_imported(found.name):
-        warn(f"in this room {name} is {meant}, so the file of {found.owner} is not taken")
-        name, found = meant, find_elsewhere(meant, quantised=quantised)
-    stored = store.find(store.name_of(name))
-    if stored and not on_disk and (found or is_short_name(name)) and _is_import(stored, name):
-        if variant is None and _intact(stored, layers, endpoint, report, warn):
-            return stored
-        if found is None and layers is not None:
-            raise ModelRefused(f"{stored.name} was made of a file: start a device that has layers {layers}")
-        stored = None
-    if found and stored is None and _is_complete(found, endpoint):
-        warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
+        job.warn(f"in this room {name} is {meant}, so the file of {found.owner} is not taken")
+        return job.by_name(meant, find_elsewhere(meant, quantised=quantised))
+    return job.by_name(name, found)
+
+
+def _without_dtype(name: str) -> str:
+    base, _, ending = name.rpartition("@")
+    return base if ending.lower() in SAFETENSORS else name
+
+
+@dataclass(frozen=True, slots=True)
+class _Pull:
+    """The arguments of one `pull`."""
+
+    store: ModelStore
+    report: Progress
+    record: Record | None
+    warn: Callable[[str], None]
+    endpoint: str | None
+    quantised: bool
+    layers: LayerRange | None
+    accept: Accept | None
+    reuse: bool
+    variant: Variant | None
+    try_out: TryOut | None
+    update: Update
+
+    # --- choosing the source ------------------------------------------------------------------------------------------
+
+    def by_name(self, name: str, found: FoundModel | None) -> StoredModel:
+        """The store comes first, then another program's ``found`` model, then the hub."""
+        stored = self.store.find(self.store.name_of(name))
+        if stored and (found or is_short_name(name)) and is_import(stored, name):
+            if self.variant is None and (current := self._current_import(stored, found)):
+                return current
+            if found is None and self.layers is not None:
+                raise ModelRefused(f"{stored.name} was made of a file: start a device that has layers {self.layers}")
+            stored = None
+        if found and stored is None and is_complete(found, self.endpoint):
+            try:
+                return self._copy(found)
+            except (StoreFull, DoesNotFit):
+                raise
+            except LocalError as error:
+                if found.owner == OLLAMA and not is_short_name(name):
+                    raise
+                self.warn(f"{error.message}; the hub is asked instead")
         try:
-            return take(_source_of(found, quantised=quantised), reuse=False)
+            return self.from_source(name)
+        except UsageError:
+            if stored is None or stored.name != name or not self._stays(stored, _NO_SOURCE):
+                raise
+            return stored
+
+    def as_in_room(self, name: str, digest: str, found: FoundModel | None) -> StoredModel:
+        """Pull a model that the room has of a file. Only the device that had the file may update it, and the hub has none."""
+        held = self.store.find(name)
+        if held and found and remembered_source(held.path) and was_copied_from(held, found):
+            return self.by_name(name, replace(found, name=name))
+        if held and held.spec.digest == digest and (current := self._current_import(held, None)):
+            return current
+        refusal = ModelRefused(
+            f"the room's {name} was made of a file that this device lacks: `meshd run {name}` takes it from the other "
+            f"devices, and `meshd pull {name}@main` gets the hub's model"
+        )
+
+        def record_if_equal(folder: Path) -> None:
+            if read_manifest(folder).spec.digest != digest:
+                raise refusal
+            if self.record is not None:
+                self.record(folder)
+
+        if found is None:
+            raise refusal
+        job = replace(self, record=record_if_equal, reuse=False)
+        return job.take(source_of(replace(found, name=name), quantised=True))
+
+    def from_source(self, name: str) -> StoredModel:
+        """Pull a path, or a name of the hub."""
+        source = recognise(name, quantised=self.quantised, known=self.store.names())
+        source = _obtainable(replace(source, quantised=self.quantised, endpoint=self.endpoint), self.store, self.warn)
+        model = self.take(source, looks_for_new="@" in name)
+        if source.local and not self.reuse and set_preset(self.store, model.name, model.spec.digest, NO_PRESET):
+            self.warn(f"{model.name} now means this file alone, without its former system prompt and parameters")
+        return model
+
+    def _current_import(self, stored: StoredModel, found: FoundModel | None) -> StoredModel | None:
+        """Bring the copy of a file up to date. Returns None if it is damaged beyond repair."""
+        looks = self.layers is None and not self.reuse
+        if looks and found and was_copied_from(stored, found):
+            found = replace(found, name=stored.name)
+            if has_changed(stored, found, self.store, quantised=self.quantised):
+                return replace(self, variant=own_parts(stored))._copy(found)
+            take_preset(found, stored, self.store, self.warn)
+        elif looks and stored.manifest.revision and "/" in stored.name:  # it came from the hub's cache
+            return self.by_name(stored.name, None)
+        elif looks and self.update is not Update.LOCAL:
+            other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
+            self.warn(could_not_look(stored, other))
+        warn_of_dialect(stored, self.warn)
+        return stored if self._will_do(stored) else None
+
+    def _copy(self, found: FoundModel) -> StoredModel:
+        """Import another program's model. A refusal names that program."""
+        self.warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
+        try:
+            with disk_errors(found.path):
+                refuse_worse(found, has_template=self.variant is not None and self.variant.template is not None)
+            job = replace(self, reuse=found.owner == LM_STUDIO)  # only a receipt tells when its file has changed
+            model = job.take(source_of(found, quantised=self.quantised))
         except (StoreFull, DoesNotFit):
             raise
         except LocalError as error:
-            refusal = f"the {found.name} of {found.owner} cannot be used: {error.message}"
-            if found.owner == OLLAMA and not is_short_name(name):
-                raise ModelRefused(refusal) from error
-            warn(f"{refusal}; the hub is asked instead")
-    source = recognise(name, quantised=quantised, known=store.names())
-    source = _obtainable(replace(source, quantised=quantised, endpoint=endpoint), store, warn)
-    return take(source, reuse=reuse, looks_for_new="@" in name)
+            raise ModelRefused(f"the {found.name} of {found.owner} cannot be used: {error.message}") from error
+        take_preset(found, model, self.store, self.warn)
+        return model
 
+    def _stays(self, model: StoredModel, obstacle: str) -> bool:
+        """Whether a pull that cannot look at the model's source may end with the stored one. It says so."""
+        stays = self.update is not Update.LOCAL and self.variant is None and self._will_do(model)
+        if stays:
+            self.warn(could_not_look(model, obstacle))
+        return stays
 
-def _import_again(
-    name: str, digest: str, found: FoundModel | None, take: Callable[..., StoredModel], record: Record | None
-) -> StoredModel:
-    """Pull a model that another device has made of a file. Only an equal file will do, and the hub has none."""
-    refusal = ModelRefused(
-        f"the room's {name} was made of a file that this device lacks: `meshd run {name}` takes it from the other "
-        f"devices, and `meshd pull {name}@main` gets the hub's model"
-    )
+    def _will_do(self, model: StoredModel) -> bool:
+        return self.update is Update.ONLY or _intact(model, self.layers, self.endpoint, self.report, self.warn)
 
-    def record_if_equal(folder: Path) -> None:
-        if read_manifest(folder).spec.digest != digest:
-            raise refusal
-        if record is not None:
-            record(folder)
+    # --- taking it from there -----------------------------------------------------------------------------------------
 
-    if found is None:
-        raise refusal
-    return take(replace(_source_of(found, quantised=True), name=name), record=record_if_equal, reuse=False)
+    def take(self, source: Source, *, looks_for_new: bool = False) -> StoredModel:
+        """Pull from one source. ``looks_for_new``: also a projector that a stored model has never had."""
+        lock = self.store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: self.report("waiting", 0, 0))
+        with lock, self.store.downloads.running(download_key(source), source.name):
+            self.store.sweep()  # leftovers of crashed pulls may occupy needed space
+            receipt = self.store.receipt(fingerprint(source)) if source.local and self.reuse else None
+            if source.local:
+                model = self._install(source, None, _imported(source, self.store, receipt), looks_for_new=False)
+            else:
+                model = self._from_hub(source, looks_for_new=looks_for_new)
+            if receipt is not None:
+                with disk_errors(self.store.root):
+                    receipt.write_bytes(model.spec.digest.encode())
+            with suppress(OSError):
+                downloads.discard(partial_folder(source, self.store))
+            return model
 
+    def _from_hub(self, source: Source, *, looks_for_new: bool) -> StoredModel:
+        store = self.store
+        held, source = _held(source, store)
+        repository = _repository(source, store, self.warn)
+        try:
+            if held is None and (source.tag or not repository.has_checkpoint()):
+                source = _with_tag(source, repository, store, self.warn)
+                store.downloads.add_name(download_key(source), source.name)
+                held, source = _held(source, store)
+        except LocalError as error:  # only the hub knows which file the name means, but the store may have it
+            likely = None if isinstance(error, ModelRefused) else store.find(store.name_of(source.name))
+            if likely is None or not self._stays(likely, error.message):
+                raise
+            return likely
+        if held is None or self.update is Update.LOCAL or not is_newer_on_hub(held, source, store, self.warn):
+            if held is not None and self.update is Update.ONLY:
+                return held
+            return self._install(source, repository, held, looks_for_new=looks_for_new)
+        self.warn(f"the hub has a newer {held.name}")
+        source = replace(source, revision=source.origin.revision)
+        repository = _repository(source, store, self.warn)
+        if source.tag:
+            source = replace(_with_tag(source, repository, store, self.warn), name=held.name)
+        job = replace(self, variant=self.variant or own_parts(held))
+        return job._install(source, repository, None, looks_for_new=False)
 
-def _is_import(stored: StoredModel, given: str) -> bool:
-    """Whether a model was made of a GGUF file and has the name ``given``, which on the hub may mean another model."""
-    typed = without_host(given).removesuffix(":latest").lower()
-    return stored.manifest.source.startswith("gguf:") and (stored.name.lower() == typed or is_imported(stored.name))
-
-
-def _is_complete(found: FoundModel, endpoint: str | None) -> bool:
-    """False if the hub has small files that its cache lacks: the model would get another digest than on other devices.
-
-    Its weights are then read from the cache all the same, by `HubRepository.stream`."""
-    lacking = {name for name in (*SMALL_FILES, "modules.json") if not (found.path / name).is_file()}
-    try:
-        return found.gguf or not lacking.intersection(about(found.repository, found.commit, endpoint).files)
-    except MeshdError:  # without the hub, this is the best there is
-        return True
-
-
-def _source_of(found: FoundModel, *, quantised: bool) -> Source:
-    kind = "gguf" if found.gguf else "folder"
-    return Source(kind, found.name, str(found.path), found.commit, quantised=quantised, projector=found.projector)
-
-
-def _pull(
-    source: Source,
-    *,
-    store: ModelStore,
-    report: Progress,
-    record: Record | None,
-    warn: Callable[[str], None],
-    layers: LayerRange | None,
-    accept: Accept | None,
-    variant: Variant | None,
-    try_out: TryOut | None,
-    reuse: bool,
-    looks_for_new: bool = False,
-) -> StoredModel:
-    def settle(folder: Path) -> None:
-        readable = prepare_small_files(folder, warn)
-        if variant is not None:
-            variant.apply(folder)
-        if try_out is not None and readable and embedder_in(folder) is None:
-            try_out(folder)
-
-    with _downloading(source, store, report):
-        store.sweep()  # leftovers of crashed pulls may occupy needed space
-        receipt = store.receipt(fingerprint(source)) if source.local and reuse else None
-        held, source = (_imported(source, store, receipt), source) if source.local else _held(source, store)
-        repository = _repository(source, store, warn) if source.kind == "hub" else None
-        if repository is not None and held is None and (source.tag or not repository.has_checkpoint()):
-            source = _with_tag(source, repository, store, warn)
-            store.downloads.add_name(download_key(source), source.name)
-            held, source = _held(source, store)
-        if held is not None and not _intact(held, layers, source.endpoint, report, warn):
-            lacking, held = held, None
+    def _install(
+        self, source: Source, repository: HubRepository | None, held: StoredModel | None, *, looks_for_new: bool
+    ) -> StoredModel:
+        """Check and complete the ``held`` model, or build a new one."""
+        store, report, warn = self.store, self.report, self.warn
+        if held is not None and not _intact(held, self.layers, source.endpoint, report, warn):
+            lacking = held
+            held = None
             if repository is not None:
-                held = _completed(source, repository, store, lacking, layers=layers, report=report, warn=warn)
-        source = as_embedder(source, repository) if held is None else source
-        if held is None and accept is not None:
-            accept(
-                source.kind == "gguf" or bool(source.tag or source.mixture), _weight_bytes(source, repository, store)
-            )
-        # The hub is asked for a stored model's projector only with a revision, such as @main.
-        for kind, looks in ((ProjectorSource, looks_for_new), (DraftHeadSource, looks_for_new or not reuse)):
-            held = held and kind(source, repository, store, report, warn).complete(held, layers, looks_for_new=looks)
-        if held is None or variant is not None:
-            source = replace(source, name=variant.name) if variant is not None and variant.name else source
-            store.downloads.add_name(download_key(source), source.name)
-            held = assemble(
-                source,
-                held or repository,
-                store,
-                record,
-                report=report,
-                warn=warn,
-                settle=settle,
-                mmproj=(variant.mmproj if variant else None) or source.projector,
-            )
-        elif record is not None and layers is None and not held.qspec.is_file():
-            # The model was pulled when the device had no engine.
-            report("qspec", 0, 0)
+                held = _completed(source, repository, store, lacking, layers=self.layers, report=report, warn=warn)
+        if held is None:
+            source = as_embedder(source, repository)
+            if self.accept is not None:
+                is_gguf = source.kind == "gguf" or bool(source.tag or source.mixture)
+                self.accept(is_gguf, _weight_bytes(source, repository, store))
+        for kind, looks in ((ProjectorSource, looks_for_new), (DraftHeadSource, looks_for_new or not self.reuse)):
+            sidecar = kind(source, repository, store, report, warn)
+            held = held and sidecar.complete(held, self.layers, looks_for_new=looks)
+        if held is None or self.variant is not None:
+            return self._assemble(source, held or repository)
+        if self.record is not None and self.layers is None and not held.qspec.is_file():
+            report("qspec", 0, 0)  # the model was pulled when the device had no engine
             with disk_errors(store.root):
-                record(held.path)
-        if receipt is not None:
-            with disk_errors(store.root):
-                receipt.write_bytes(held.spec.digest.encode())
-        with suppress(OSError):
-            downloads.discard(partial_folder(source, store))
+                self.record(held.path)
         return held
 
+    def _assemble(self, source: Source, files: StoredModel | HubRepository | None) -> StoredModel:
+        variant = self.variant or Variant()
+        origin = source.origin
+        if isinstance(files, StoredModel):
+            origin = files.manifest.origin or origin
+        own = tuple(sorted({*origin.own, *variant.parts}))
+        source = replace(source, name=variant.name or source.name, origin=replace(origin, own=own))
+        self.store.downloads.add_name(download_key(source), source.name)
 
-@contextmanager
-def _downloading(source: Source, store: ModelStore, report: Progress) -> Iterator[None]:
-    """Wait for other pulls of the source. Then what is downloaded is listed under its name, and nothing deletes it."""
-    lock = store.pull_lock(source.place).held(_LOCK_WAIT_S, waiting=lambda: report("waiting", 0, 0))
-    with lock, store.downloads.running(download_key(source), source.name):
-        yield
+        def settle(folder: Path) -> None:
+            readable = prepare_small_files(folder, self.warn)
+            variant.apply(folder)
+            if self.try_out is not None and readable and embedder_in(folder) is None:
+                self.try_out(folder)
+
+        return assemble(
+            source,
+            files,
+            self.store,
+            self.record,
+            report=self.report,
+            warn=self.warn,
+            settle=settle,
+            mmproj=variant.mmproj or source.projector,
+        )
 
 
 def _obtainable(source: Source, store: ModelStore, warn: Callable[[str], None]) -> Source:
@@ -364,7 +451,8 @@ def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source
         if source.tag and source.quantised and model.spec.dtype in SAFETENSORS:
             return None, source  # it was converted before llama.cpp was installed
         if not source.revision:
-            source = replace(source, revision=model.manifest.revision)
+            followed = Origin((model.manifest.origin or Origin()).revision)
+            source = replace(source, revision=model.manifest.revision, origin=followed)
         elif model.manifest.revision != _repository(source, store, lambda _: None).find_commit():
             return None, source
     return model, source

@@ -57,13 +57,18 @@ def repair_from_source(
             have[name] += len(piece)
 
 
+def remembered_source(folder: Path) -> Source | None:
+    """What `remember_source` has noted, without name and revision. None if the model came from a neighbour."""
+    if not (folder / SOURCE_FILE).is_file():
+        return None
+    said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
+    return Source(said["kind"], "", said["place"], tag=said["tag"], mixture=said.get("mixture", ""))
+
+
 def _source_of(folder: Path, manifest: Manifest) -> Source:
     name = manifest.spec.name
-    if (folder / SOURCE_FILE).is_file():
-        said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)
-        return Source(
-            said["kind"], name, said["place"], manifest.revision, tag=said["tag"], mixture=said.get("mixture", "")
-        )
+    if source := remembered_source(folder):
+        return replace(source, name=name, revision=manifest.revision)
     if manifest.source.startswith("hub:"):  # it came from a neighbour, or an earlier version pulled it
         quantised = manifest.spec.dtype in GGUF
         return replace(recognise(name, quantised=quantised), revision=manifest.revision, quantised=quantised)

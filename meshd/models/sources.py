@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +27,7 @@ from meshd.models.catalog import (
     with_quantisation,
 )
 from meshd.models.gguf.reader import gguf_name
+from meshd.models.manifest import Origin
 from meshd.models.names import ascii_name, without_host
 from meshd.models.quantize.mixtures import mixture_named
 from meshd.vocabulary import is_model_name
@@ -52,6 +53,8 @@ class Source:
     mixture: str = ""  # the checkpoint at ``place`` is quantised to this, such as Q4_K_M
     projector: Path | None = None  # of a GGUF that has it elsewhere than beside it
     checkpoint: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
+    origin: Origin = field(default_factory=Origin)  # goes into the manifest
+    hashes: Mapping[Path, str] = field(default_factory=dict)  # that another program has recorded for local files
 
     @property
     def local(self) -> bool:
@@ -124,7 +127,8 @@ def _on_hub(text: str, known: Collection[str], *, quantised: bool) -> Source | N
         name = BUILT_IN
     sized, _ = with_quantisation(base)
     checkpoint = sized.repository if sized and place == sized.repository + GGUF_SUFFIX and not revision else ""
-    return Source("hub", name, place, revision, tag=tag, checkpoint=checkpoint)
+    origin = Origin("" if revision == "main" else revision)
+    return Source("hub", name, place, revision, tag=tag, checkpoint=checkpoint, origin=origin)
 
 
 def _on_disk(text: str) -> Source | None:

@@ -42,6 +42,12 @@ class Variant:
             raise UsageError(f"--mmproj {mmproj}: no such file")
         return None if name is None and template is None and mmproj is None else cls(name, template, mmproj)
 
+    @property
+    def parts(self) -> tuple[str, ...]:
+        """See `Origin.own`."""
+        given = {"template": self.template, "projector": self.mmproj}
+        return tuple(part for part, value in given.items() if value is not None)
+
     def apply(self, folder: Path) -> None:
         """Put the template into a folder that is not installed yet."""
         if self.template is not None:

@@ -24,6 +24,8 @@ class Hub(http.server.ThreadingHTTPServer):
         self.cut: int | None = None
         self.damage = False
         self.rot = ""  # a file whose last bytes come wrong
+        self.flips: list[tuple[str, int]] = []  # a file and a byte of it, which comes wrong the next time
+        self.git_etags = False  # small files have git's hash, as on the real hub
         self.ranges = True
         self.reasons = True
         self.storage = False
@@ -107,7 +109,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         start, end = int(start), int(last or len(data) - 1) + 1
         self.send_response(206 if ranges else 200)
         self.send_header("X-Repo-Commit", commit)
-        self.send_header("ETag", f'"{hashlib.sha256(data).hexdigest()}"')
+        self.send_header("ETag", f'"{self._etag(data, path.name)}"')
         if ranges:
             self.send_header("Content-Range", f"bytes {start}-{end - 1}/{len(data)}")
         self.send_header("Content-Length", str(end - start))
@@ -115,6 +117,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if not body:
             return
         rest = (data[:-2] + bytes(2) if path.name == self.server.rot else data)[start:end]
+        rest = self._flipped(rest, path.name, start)
         if self.server.damage and path_is_weights(path.name):
             rest = rest[:-1] + bytes([rest[-1] ^ 1])
         if self.server.cut is not None and len(rest) > self.server.cut:
@@ -122,6 +125,17 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.close_connection = True
         else:
             self.wfile.write(rest)
+
+    def _etag(self, data: bytes, name: str) -> str:
+        is_small = self.server.git_etags and not path_is_weights(name)
+        return git_hash(data) if is_small else hashlib.sha256(data).hexdigest()
+
+    def _flipped(self, part: bytes, name: str, start: int) -> bytes:
+        for file, at in self.server.flips:
+            if file == name and 0 <= at - start < len(part):
+                self.server.flips.remove((file, at))
+                return flipped(part, at - start)
+        return part
 
     def _list(self) -> None:
         """All files of the repository, in both forms in which the hub lists them."""
@@ -148,6 +162,16 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.send_header("Location", f"http://localhost:{self.server.server_address[1]}/storage/{name}")
         self.send_header("Content-Length", "0")
         self.end_headers()
+
+
+def flipped(data: bytes, at: int) -> bytes:
+    changed = bytearray(data)
+    changed[at] ^= 1
+    return bytes(changed)
+
+
+def git_hash(data: bytes) -> str:
+    return hashlib.sha1(b"blob %d\0" % len(data) + data, usedforsecurity=False).hexdigest()
 
 
 def path_is_weights(path: str) -> bool:

@@ -9,10 +9,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from huggingface_hub import close_session
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused
 from meshd.models.pull import pull
 from meshd.models.store import ModelStore
+from tests.fakes.certificates import serve_tls
 from tests.models.checkpoints import CONFIG, llama_plans, plan, write_model
 from tests.models.hub_server import COMMIT, Hub
 from tests.models.test_tokenizer_json import sentencepiece
@@ -261,6 +263,36 @@ def test_a_hub_that_fails_for_a_while_is_asked_again(hub, store, monkeypatch):
     assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
     assert slept == [1.0, 2.0, 4.0]
     assert sum("trying again" in line for line in told) == 1
+
+
+def test_a_pull_outlasts_minutes_without_a_network(hub, store, monkeypatch):
+    slept = []
+
+    def sleep(seconds):
+        slept.append(seconds)
+        hub.refuses = 503 if sum(slept) < 300 else 0
+
+    monkeypatch.undo()
+    monkeypatch.setattr("meshd.models.hub.time", SimpleNamespace(sleep=sleep))
+    hub.cut = 2 << 20
+    assert pull("org/name", store, endpoint=hub.endpoint).name == "org/name"
+    assert sum(slept) >= 300
+    assert set(hub.fetched("model.safetensors")[1:]) == {f"bytes={2 << 20}-"}
+
+
+def test_the_hub_is_trusted_with_the_certificate_that_pip_has(tmp_path, store, monkeypatch):
+    hub = Hub(write_model(tmp_path / "repository"))
+    certificate = serve_tls(hub, tmp_path)
+    endpoint = hub.endpoint.replace("http:", "https:")
+    with hub.running():
+        with pytest.raises(LocalError, match="certificate"):
+            pull("org/name", store, endpoint=endpoint)
+        monkeypatch.setenv("PIP_CERT", str(certificate))
+        close_session()
+        try:
+            assert pull("org/name", store, endpoint=endpoint).name == "org/name"
+        finally:
+            close_session()
 
 
 @pytest.mark.parametrize(("status", "kind"), [(403, ModelRefused), (451, ModelRefused), (425, LocalError)])

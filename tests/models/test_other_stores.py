@@ -19,16 +19,27 @@ from tests.models.hub_server import COMMIT, Hub
 from tests.models.tiny_gguf import tiny_gguf
 
 
-def give_ollama(root, name, data, *kinds):
-    """As `ollama pull NAME` leaves it."""
-    digest, (model, _, tag) = hashlib.sha256(data).hexdigest(), name.partition(":")
-    manifest = (
-        root / "manifests/registry.ollama.ai" / (model if "/" in model else f"library/{model}") / (tag or "latest")
+def give_ollama(root, name, data, layout="manifests/registry.ollama.ai", **more):
+    """As `ollama pull NAME` leaves it. ``more``: the content of further layers, by their kinds."""
+    model, _, tag = name.partition(":")
+    put(
+        root / layout / (model if "/" in model else f"library/{model}") / (tag or "latest"),
+        manifest(root, data, **more),
     )
-    layer = {"digest": f"sha256:{digest}", "size": len(data)}
-    layers = [{"mediaType": f"application/vnd.ollama.image.{kind}", **layer} for kind in ("model", *kinds)]
-    put(manifest, json.dumps({"schemaVersion": 2, "layers": layers}).encode())
-    return put(root / f"blobs/sha256-{digest}", data)
+    return blob(root, data)
+
+
+def manifest(root, data, **more):
+    layers = []
+    for kind, given in {"model": data, **more}.items():
+        content = given if isinstance(given, bytes) else json.dumps(given).encode()
+        digest = blob(root, content).name.replace("-", ":")
+        layers.append({"mediaType": f"application/vnd.ollama.image.{kind}", "digest": digest, "size": len(content)})
+    return json.dumps({"schemaVersion": 2, "layers": layers}).encode()
+
+
+def blob(root, data):
+    return put(root / f"blobs/sha256-{hashlib.sha256(data).hexdigest()}", data)
 
 
 def put(path, data):
@@ -170,7 +181,6 @@ def test_what_is_unfinished_or_damaged_counts_as_absent(home):
     give_ollama(root, "whole", b"whole")
     give_ollama(root, "cut", b"cut").write_bytes(b"c")
     give_ollama(root, "gone", b"gone").unlink()
-    give_ollama(root, "tuned", b"tuned", "adapter")
     for number, text in enumerate([b"", b"[]", b'{"layers": 3}', b'{"layers": [{"mediaType": 1}]}', b"\xff"]):
         put(root / f"manifests/host/library/bad/{number}", text)
     put(home / ".lmstudio/settings.json", b"{")

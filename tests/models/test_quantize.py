@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import shutil
 from dataclasses import replace
 
 import gguf
@@ -15,6 +16,7 @@ from meshd.cli import run
 from meshd.errors import LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG
+from meshd.models.checkpoint import read_header
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 from meshd.models.pull import pull
@@ -42,7 +44,7 @@ def write_tokenizer(folder, pre="smollm", **keys):
     return folder
 
 
-def checkpoint(folder, *, width=64, layers=2, experts=0, files=1, tied=True, **more):
+def checkpoint(folder, *, width=64, layers=2, experts=0, files=1, tied=True, unwanted=(), **more):
     """A Llama, or a Mixtral, with random weights in bf16."""
     shapes = {"model.embed_tokens": (len(TOKENS), width), "model.norm": (width,)}
     shapes |= {} if tied else {"lm_head": (len(TOKENS), width)}
@@ -72,7 +74,7 @@ def checkpoint(folder, *, width=64, layers=2, experts=0, files=1, tied=True, **m
         "tie_word_embeddings": tied,
         **({"num_local_experts": experts, "num_experts_per_tok": 2} if experts else {}),
     }
-    return write_tokenizer(write_model(folder, plans, config | more, files=files))
+    return write_tokenizer(write_model(folder, [*plans, *unwanted], config | more, files=files))
 
 
 @pytest.fixture
@@ -250,6 +252,33 @@ def test_an_interrupted_pull_goes_on(hub, store, monkeypatch):
     model = pull("org/name", store, lambda _, done, total: seen.append(done / total), quantize="Q4_K_M")
     assert seen[0] > 0.7
     assert model.spec.digest == digest_of(hub.folder)
+
+
+def test_a_file_of_which_a_tensor_is_not_wanted_is_checked_too(tmp_path, store):
+    folder = checkpoint(tmp_path / "repository", unwanted=[plan("model.layers.1.self_attn.rotary_emb.inv_freq", (4,))])
+    with Hub(folder).running() as hub:
+        hub.rot = "model.safetensors"
+        with pytest.raises(LocalError, match="came damaged"):
+            pull("org/name", store, quantize="Q8_0", endpoint=hub.endpoint)
+
+
+def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, monkeypatch):
+    shutil.rmtree(hub.folder)
+    checkpoint(hub.folder, width=1024, layers=4)
+
+    def interrupt(stage, done, total):
+        if stage == "quantize" and done > 0.5 * total:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
+    monkeypatch.setattr("meshd.models.quantize.writer._MOST_THREADS", 1)
+    file = hub.folder / "model.safetensors"
+    hub.flips = [(file.name, min(tensor.start for tensor in read_header(file)))]
+    with pytest.raises(KeyboardInterrupt):
+        pull("org/name", store, interrupt, quantize="Q8_0")
+    with pytest.raises(LocalError, match="came damaged"):
+        pull("org/name", store, quantize="Q8_0")
+    assert pull("org/name", store, quantize="Q8_0").spec.digest == digest_of(hub.folder, "Q8_0")
 
 
 def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):

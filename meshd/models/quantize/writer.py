@@ -18,6 +18,7 @@ from math import prod
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import numpy as np
 
 from meshd import device, system
@@ -28,18 +29,20 @@ from meshd.models.files import Progress
 from meshd.models.gguf.keep import is_shared, lay_out, stored_form
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.hub import DamagedDownload, HubRepository
-from meshd.models.hub_tensors import place_of, read_headers, read_places
+from meshd.models.hub_tensors import place_of, read_checked, read_headers, read_places
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
 from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.shard import IncomingShard
+from meshd.models.source_hashes import Excerpt
 from meshd.models.sources import Source
 from meshd.models.spec import open_folder
 from meshd.vocabulary import LayerRange
 
 _CHUNK_WEIGHTS: Final = 1 << 19
+_EXCERPTS: Final = "excerpts.json.notes"
 _MOST_THREADS: Final = 8
 _NOTE_EVERY_BYTES: Final = 64 << 20  # of the checkpoint: what a killed process or a power cut loses at most
 
@@ -152,11 +155,14 @@ class Quantizer:
         count = _noted(note, parts, places)
         total, done = (sum(part.source.size_bytes for part in some) for some in (parts, parts[:count]))
         noted, unflushed = done, set[Path]()
+        if count:
+            self._recall_excerpts(folder / _EXCERPTS, parts[count:])
         try:
-            for part, chunks in groupby(self._quantised(parts[count:]), lambda rows: rows.part):
+            for part, chunks in groupby(self._quantised(parts[count:], checked=True), lambda rows: rows.part):
                 if done - noted >= _NOTE_EVERY_BYTES:
                     while unflushed:
                         system.flush(unflushed.pop())
+                    self._note_excerpts(folder / _EXCERPTS, part)
                     note.write_text(str(count))
                     noted = done
                 path, start = places[part.tensor.name]
@@ -168,24 +174,39 @@ class Quantizer:
                         tell("quantize", done, total)
                 unflushed.add(path)
                 count += 1
+            if isinstance(self._origin, HubRepository):
+                self._origin.prove()
         except (DamagedDownload, ModelRefused):
             downloads.discard(folder)
             raise
         return folder
 
-    def _quantised(self, parts: Sequence[SourcePart]) -> Iterator[_Rows]:
+    def _note_excerpts(self, note: Path, part: SourcePart) -> None:
+        """Keep what was read of the file that is under way. A later pull reads all of that file, and so proves this too."""
+        if isinstance(origin := self._origin, HubRepository):
+            file = part.source.file
+            note.write_bytes(msgspec.json.encode({file: origin.excerpts.get(origin.require(file), [])}))
+
+    def _recall_excerpts(self, note: Path, left: Sequence[SourcePart]) -> None:
+        if isinstance(origin := self._origin, HubRepository) and left:
+            file = left[0].source.file
+            with contextlib.suppress(OSError, ValueError, KeyError):  # an earlier version has begun this pull
+                noted = msgspec.json.decode(note.read_bytes(), type=dict[str, list[Excerpt]])
+                origin.excerpts.setdefault(origin.require(file), []).extend(noted[file])
+
+    def _quantised(self, parts: Sequence[SourcePart], *, checked: bool = False) -> Iterator[_Rows]:
         """The rows of ``parts`` in order. Threads quantise while this one reads."""
         threads = max(1, min(device.cores(), _MOST_THREADS))
         waiting: deque[Future[_Rows]] = deque()
         with ThreadPoolExecutor(threads) as pool:
-            for chunk in _chunks(parts, self._read([part.source for part in parts])):
+            for chunk in _chunks(parts, self._read([part.source for part in parts], checked=checked)):
                 waiting.append(pool.submit(_quantise, *chunk))
                 if len(waiting) > 2 * threads:
                     yield waiting.popleft().result()
             yield from (future.result() for future in waiting)
 
-    def _read(self, tensors: Sequence[TensorInfo]) -> Iterator[bytes]:
-        """The bytes of ``tensors``. No piece belongs to two of them."""
+    def _read(self, tensors: Sequence[TensorInfo], *, checked: bool) -> Iterator[bytes]:
+        """The bytes of ``tensors``. No piece belongs to two of them. ``checked``: see `read_checked`."""
         origin = self._origin
         if isinstance(origin, Path):
             for each in tensors:
@@ -194,7 +215,8 @@ class Quantizer:
                 ).pieces()
         else:
             places = [place_of(origin, each) for each in tensors]
-            yield from (piece for _, piece in read_places(origin, places, checked=True))
+            read = read_checked if checked else read_places
+            yield from (piece for _, piece in read(origin, places))
 
 
 def _begin(folder: Path, files: Mapping[str, Sequence[GgufTensor]]) -> dict[str, tuple[Path, int]]:

@@ -1,0 +1,46 @@
+"""Recognises the GGUF files that Ollama's own converter writes. Pure.
+
+Ollama patches them while it loads them (``llama/compat`` in its source, where these marks come from). llama.cpp alone refuses
+most of them, and computes some with wrong defaults: Gemma 3 with a hundredth of its RoPE base, for example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+_ARCHITECTURES: Final = frozenset({"gptoss", "glm4moelite", "qwen25vl", "deepseekocr", "glmocr", "nemotron_h_omni"})
+_KEYS: Final = (  # behind the architecture's name
+    *("rope.global.freq_base", "rope.local.freq_base", "rope.swa.freq_base", "rope.swa.dimension_count"),
+    *("rope.scaling.beta_fast", "rope.scaling.mscale_all_dim", "rope.scaling_beta", "rope.mrope_interleaved"),
+    *("mm.tokens_per_image", "vision.block_count", "ssm.v_head_reordered"),
+)
+_GEMMA_KEYS: Final = ("tokenizer.ggml.add_padding_token", "tokenizer.ggml.add_unknown_token")
+_TENSORS: Final = ("v.", "mm.", "a.", "mtp.", "model.vision_tower.", "dense.0.")  # llama.cpp's files have them apart
+
+
+def ollama_mark(metadata: Mapping[str, Any], tensors: Iterable[str] = ()) -> str:
+    """What shows that a model's file is in Ollama's dialect; "" if nothing does."""
+    architecture = str(metadata.get("general.architecture"))
+    if architecture == "clip":
+        return ""
+    if architecture in _ARCHITECTURES:
+        return f"the architecture {architecture}"
+    keys = [f"{architecture}.{key}" for key in _KEYS]
+    if architecture == "gemma3":
+        keys += _GEMMA_KEYS
+    marks = [f"the key {key}" for key in keys if key in metadata]
+    marks += [f"the tensor {name}" for name in tensors if name.startswith(_TENSORS)]
+    return marks[0] if marks else ""
+
+
+def mended_by_ollama(metadata: Mapping[str, Any]) -> str:
+    """What Ollama mends in the vocabulary of some files that are otherwise llama.cpp's; "" if nothing."""
+    architecture = metadata.get("general.architecture")
+    if architecture == "gemma4" and metadata.get("tokenizer.ggml.model") == "llama":
+        return "the kind of its tokenizer"
+    tokens = metadata.get("tokenizer.ggml.tokens")
+    is_llama_3 = isinstance(tokens, list) and tokens[128009:128010] == ["<|eot_id|>"]
+    if architecture == "llama" and is_llama_3 and metadata.get("tokenizer.ggml.pre") in (None, "", "default"):
+        return "the way in which it splits text"
+    return ""

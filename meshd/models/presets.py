@@ -1,0 +1,147 @@
+"""Presets: the system prompt, example messages and parameters that belong to a model's name, as in an Ollama Modelfile.
+
+Names that share their weights keep their own presets, so these are in neither the digest nor the manifest. The store has one file
+of them. Nodes report theirs to each other, and of two records for one name and digest the later wins. Blocking.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from meshd import system
+from meshd.errors import StateError
+from meshd.models.files import FileLock, disk_errors
+from meshd.models.store import ModelStore
+
+MAX_PRESETS: Final = 256
+MAX_CHARS: Final = 100_000  # of all texts of one preset
+_MAX_STAMP: Final = 1 << 62
+_FILE: Final = "presets.json"
+_LOCK_WAIT_S: Final = 30.0
+
+_Share = Annotated[float, Meta(ge=0, le=1)]
+_Penalty = Annotated[float, Meta(ge=-2, le=2)]
+_Stop = Annotated[str, Meta(min_length=1, max_length=256)]
+
+
+class Parameters(Struct, frozen=True, omit_defaults=True):
+    """Defaults for requests, with the names and limits of a chat completion."""
+
+    temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
+    top_p: _Share | None = None
+    top_k: Annotated[int, Meta(ge=-1, le=1_000_000)] | None = None
+    min_p: _Share | None = None
+    presence_penalty: _Penalty | None = None
+    frequency_penalty: _Penalty | None = None
+    repetition_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
+    seed: Annotated[int, Meta(ge=0, le=_MAX_STAMP)] | None = None
+    max_tokens: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
+    stop: Annotated[list[_Stop], Meta(max_length=16)] | None = None
+
+
+OLLAMA_NAMES: Final = {name: name for name in Parameters.__struct_fields__} | {
+    "repetition_penalty": "repeat_penalty",
+    "max_tokens": "num_predict",
+}
+
+
+class Example(Struct, frozen=True):
+    """A message that comes before every conversation."""
+
+    role: Literal["system", "user", "assistant"]
+    content: str = ""
+
+
+class Preset(Struct, frozen=True, omit_defaults=True):
+    """What a request gets unless it says otherwise."""
+
+    system: str = ""
+    messages: Annotated[tuple[Example, ...], Meta(max_length=1024)] = ()
+    parameters: Parameters = Parameters()
+
+    def __post_init__(self) -> None:
+        if len(self.system) + sum(len(each.content) for each in self.messages) > MAX_CHARS:
+            raise ValueError(f"its system prompt and messages have more than {MAX_CHARS:,} characters")
+
+
+NO_PRESET: Final = Preset()
+
+
+class PresetRecord(Struct, frozen=True):
+    """The preset of ``name`` while that means the stored files with the digest ``files``."""
+
+    name: Annotated[str, Meta(max_length=200)]
+    files: Annotated[str, Meta(max_length=32)]
+    stamp: Annotated[int, Meta(ge=0, le=_MAX_STAMP)]
+    preset: Preset
+
+
+PresetRecords = Annotated[tuple[PresetRecord, ...], Meta(max_length=MAX_PRESETS)]
+
+
+def latest(records: Iterable[PresetRecord]) -> tuple[PresetRecord, ...]:
+    """The last record for each name and digest, the oldest first."""
+    ordered = sorted(records, key=lambda record: (record.stamp, record.name, record.files))
+    last = {(record.name, record.files): record for record in ordered}
+    return tuple(sorted(last.values(), key=ordered.index))[-MAX_PRESETS:]
+
+
+def preset_in(records: Iterable[PresetRecord], name: str, files: str) -> Preset:
+    """The preset that counts among ``records``; an empty one if there is none."""
+    own = latest(record for record in records if (record.name, record.files) == (name, files))
+    return own[0].preset if own else NO_PRESET
+
+
+def read_presets(store: ModelStore) -> tuple[PresetRecord, ...]:
+    """The records for the models of a store. Raises StateError."""
+    path = store.root / _FILE
+    try:
+        records = msgspec.json.decode(path.read_bytes(), type=tuple[PresetRecord, ...])
+    except (FileNotFoundError, NotADirectoryError):
+        return ()
+    except (OSError, ValueError) as error:
+        raise StateError(f"{path} cannot be read ({error}): pull the models of Ollama again") from None
+    stored = set(store.digests().values())
+    return latest(record for record in records if record.files in stored)
+
+
+def has_presets(store: ModelStore, files: str) -> bool:
+    """Whether any name of these stored files has one."""
+    return any(record.files == files and record.preset != NO_PRESET for record in _readable(store))
+
+
+def set_preset(store: ModelStore, name: str, files: str, preset: Preset) -> bool:
+    """Give a stored model's name this preset. Returns whether it had another. Raises StateError, StoreFull."""
+    records = _readable(store)
+    if preset_in(records, name, files) == preset:
+        return False
+    seen = max((record.stamp for record in records), default=0)
+    stamp = min(max(seen + 1, time.time_ns() // 1000), _MAX_STAMP)
+    keep_presets(store, [PresetRecord(name, files, stamp, preset)])
+    return True
+
+
+def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
+    """Add records to the store's file, and drop those of models that have gone. Raises StateError, StoreFull."""
+    draft = store.root / f"{_FILE}.{os.getpid()}"
+    with disk_errors(store.root), FileLock(store.root / "presets.lock").held(_LOCK_WAIT_S):
+        try:
+            draft.write_bytes(msgspec.json.encode(latest([*_readable(store), *records])))
+            system.flush(draft)
+            system.replace(draft, store.root / _FILE)
+        finally:
+            draft.unlink(missing_ok=True)
+
+
+def _readable(store: ModelStore) -> tuple[PresetRecord, ...]:
+    """A damaged file is written anew, from the neighbours' records or by a pull."""
+    try:
+        return read_presets(store)
+    except StateError:
+        return ()

@@ -1,0 +1,106 @@
+"""Compares files with the hashes that their sources state: the hub, its cache, Ollama and LM Studio.
+
+A stated hash is a SHA-256, or for the hub's small files the SHA-1 that git gives a blob. Blocking. Errors: ModelRefused, OSError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.models.files import Progress
+
+_HASH: Final = re.compile(r"[0-9a-f]{64}|[0-9a-f]{40}")
+_GIT_CHARS: Final = 40
+_PIECE_BYTES: Final = 4 << 20
+_RECORDS: Final = ".cache/huggingface/download"
+
+
+@dataclass(slots=True)
+class Excerpt:
+    """Bytes ``[start, end)`` of a file that were read by themselves, and their CRC-32."""
+
+    start: int
+    end: int
+    crc: int = 0
+
+    def extend(self, piece: bytes | memoryview) -> None:
+        self.end += len(piece)
+        self.crc = zlib.crc32(piece, self.crc)
+
+
+class FileCheck:
+    """Takes a file from its beginning to its end, and tells whether it has the ``stated`` hash. What is no hash says nothing.
+
+    A hash covers only the whole file. So ``excerpts`` of it, such as its header, are proven by comparing them with the whole.
+    """
+
+    def __init__(self, stated: str, size_bytes: int, excerpts: Iterable[Excerpt] = ()) -> None:
+        self._stated = stated
+        self._hash = hashlib.sha256()
+        if len(stated) == _GIT_CHARS:
+            self._hash = hashlib.sha1(b"blob %d\0" % size_bytes, usedforsecurity=False)
+        self._excerpts = [(replace(each), Excerpt(each.start, each.start)) for each in excerpts]
+        self._at = 0
+
+    def update(self, piece: bytes) -> None:
+        self._hash.update(piece)
+        end = self._at + len(piece)
+        for before, now in self._excerpts:
+            if before.start < end and self._at < before.end:
+                now.extend(memoryview(piece)[now.end - self._at : before.end - self._at])
+        self._at = end
+
+    @property
+    def passed(self) -> bool:
+        has_hash = not is_hash(self._stated) or self._hash.hexdigest() == self._stated
+        return has_hash and all(before == now for before, now in self._excerpts)
+
+    def read(self, path: Path, tell: Progress | None = None) -> bool:
+        """Take a whole file of this disk, and return `passed`."""
+        size_bytes = path.stat().st_size
+        with path.open("rb") as file:
+            while piece := file.read(_PIECE_BYTES):
+                self.update(piece)
+                if tell is not None:
+                    tell("hash", self._at, size_bytes)
+        return self.passed
+
+
+def is_hash(text: str) -> bool:
+    """A mirror's etags may be none."""
+    return _HASH.fullmatch(text) is not None
+
+
+def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Progress | None = None) -> None:
+    """Refuse the first of the local ``files`` that lacks its stated hash. ``recorded``: hashes by resolved paths."""
+    for file in files:
+        stated = _in_name(file) or _in_download_record(file) or recorded.get(file.resolve(), "")
+        if is_hash(stated) and not FileCheck(stated, file.stat().st_size).read(file, tell):
+            raise ModelRefused(
+                f"{file} is damaged: it no longer has the hash that was noted for it ({stated[:12]}); "
+                "delete it, and get it again"
+            )
+
+
+def _in_name(file: Path) -> str:
+    """Ollama and the hub's cache name their blobs after their hashes, and link to them."""
+    target = file.resolve()
+    return target.name.removeprefix("sha256-") if target.parent.name == "blobs" else ""
+
+
+def _in_download_record(file: Path) -> str:
+    """``hf download --local-dir`` notes commit, etag and time of each file. One that was written later is the user's own."""
+    for folder in file.parents[:2]:
+        record = folder / _RECORDS / f"{file.relative_to(folder)}.metadata"
+        with suppress(OSError, ValueError):
+            _, etag, when = record.read_text(encoding="utf-8").split()
+            return etag if file.stat().st_mtime <= float(when) + 1 else ""
+    return ""
