@@ -16,6 +16,7 @@ from meshd.chain.context import advertised_context
 from meshd.errors import ModelNotFound, StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import find_model, nearest_model
+from meshd.models.presets import NO_PRESET, Preset
 from meshd.routing.gone import explained
 
 
@@ -115,6 +116,10 @@ class ModelLookup:
         """Return the cards with the short names that users typed for them."""
         shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
+
+    async def preset(self, model: str, digest: str) -> Preset:
+        """Return the system prompt and parameters that come with the name ``model``."""
+        return await self._on_demand.preset(model, digest) if self._on_demand else NO_PRESET
 
     async def card(self, name: str) -> ModelCard:
         """Return the card of one model. Raises ModelNotFound."""

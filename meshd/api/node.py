@@ -18,6 +18,7 @@ from meshd.inference.pictures import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.models.presets import Preset
 from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import Health, ModelSpec, NodeId
 
@@ -129,6 +130,10 @@ class OnDemand(Protocol):
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
         """What apps are shown for each of the room's names: the short name that a user typed for it, else itself."""
+        ...
+
+    async def preset(self, model: str, digest: str) -> Preset:
+        """The preset of the name that ``model`` means, while it means the model with this digest."""
         ...
 
     def rows(self) -> list[dict[str, Any]]:

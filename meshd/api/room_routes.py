@@ -16,6 +16,7 @@ from meshd.api.model_cards import under_both_names
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.openai import models_json
+from meshd.api.presets import parameters_of, shown_by_ollama
 from meshd.api.room_document import RoomDocument, targets
 from meshd.errors import ModelNotFound, NotReady, StageUnavailable
 from meshd.vocabulary import is_model_name
@@ -98,7 +99,10 @@ class RoomRoutes:
             raise ModelNotFound(f"{name[:200]!r} is not a model's name", param="model")
         card = await self._lookup.card(name)
         card = replace(card, typed="") if name == card.hive.model else card
-        return json_response(models_json([card.hive])["data"][0] | card.v1_fields())
+        document = models_json([card.hive])["data"][0] | card.v1_fields()
+        if parameters := parameters_of(await self._lookup.preset(card.hive.model, card.hive.digest)):
+            document["default_parameters"] = parameters
+        return json_response(document)
 
     async def metrics(self, _request: Request, _writer: Writer) -> Response:
         return self._node.metrics()
@@ -112,7 +116,10 @@ class RoomRoutes:
 
     async def ollama_show(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
-        return json_response((await self._lookup.card(fields.text("model") or fields.text("name"))).shown())
+        card = await self._lookup.card(fields.text("model") or fields.text("name"))
+        return json_response(
+            card.shown() | shown_by_ollama(await self._lookup.preset(card.hive.model, card.hive.digest))
+        )
 
     async def ollama_version(self, _request: Request, _writer: Writer) -> Response:
         return json_response({"version": ollama.API_VERSION, "meshd": self._lookup.first.facts().version})

@@ -34,10 +34,14 @@ MAX_TOKENS_OPTION: Final = typer.Option(
     "--max-tokens", metavar="N", min=1, max=MAX_TOKENS, help="Longest answer in tokens."
 )
 TEMPERATURE_OPTION: Final = typer.Option(
-    "--temperature", metavar="T", min=0.0, max=MAX_TEMPERATURE, help="0 always takes the most likely token."
+    "--temperature",
+    metavar="T",
+    min=0.0,
+    max=MAX_TEMPERATURE,
+    help="0 always takes the most likely token. Default: that of a Modelfile, else 0, or 0.7 in a chat.",
 )
 MaxTokens = Annotated[int, MAX_TOKENS_OPTION]
-Temperature = Annotated[float, TEMPERATURE_OPTION]
+Temperature = Annotated[float | None, TEMPERATURE_OPTION]
 Seed = Annotated[
     int | None,
     typer.Option("--seed", metavar="N", min=-MAX_SEED - 1, max=MAX_SEED, help="The same seed gives the same answer."),
@@ -64,7 +68,7 @@ def ask(
     url: NodeUrl = None,
     state: StateDir = None,
     max_tokens: MaxTokens = ASK_TOKENS,
-    temperature: Temperature = 0.0,
+    temperature: Temperature = None,
     system: System = None,
     seed: Seed = None,
     raw: Annotated[bool, typer.Option("--raw", help="Continue the text, without a chat template.")] = False,
@@ -104,14 +108,26 @@ def chat(
     url: NodeUrl = None,
     state: StateDir = None,
     max_tokens: MaxTokens = 1024,
-    temperature: Temperature = CHAT_TEMPERATURE,
+    temperature: Temperature = None,
     system: System = None,
     model: Model = None,
 ) -> None:
     """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
     room, first = _connect(url, state)
     with room:
-        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model or first})
+        model = model or first
+        if temperature is None:
+            temperature = chat_temperature(room, model)
+        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model})
+
+
+def chat_temperature(room: Client, model: str | None) -> float:
+    """That of the model's preset, else the usual one. A single question leaves it to the node, which is greedy by default."""
+    try:
+        card = room.get(f"/v1/models/{model or room.get('/mesh/hive')['model']}")
+    except MeshdError:  # the first answer will tell
+        return CHAT_TEMPERATURE
+    return float(card.get("default_parameters", {}).get("temperature", CHAT_TEMPERATURE))
 
 
 def _connect(url: Sequence[str] | None, state: Path | None) -> tuple[Client, str | None]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -28,6 +30,7 @@ from meshd.models.typed_names import label, note_typed
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 if TYPE_CHECKING:
+    from meshd.models.updates import Update
     from meshd.models.variant import Variant
 
 
@@ -60,11 +63,13 @@ def pull(
     mmproj: Annotated[
         Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this projector for pictures.")
     ] = None,
+    if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
     state: StateDir = None,
     models_dir: ModelsDir = None,
     as_json: Json = False,
 ) -> None:
-    """Download a model, or import a folder or a .gguf file. An interrupted download continues."""
+    """Download or update a model, or import a folder or a .gguf file. An interrupted download continues."""
+    from meshd.models.updates import Update
     from meshd.models.variant import Variant
 
     store = background.store(state_dir(state), models_dir)
@@ -73,7 +78,8 @@ def pull(
         if variant is not None and layers is not None:
             raise UsageError("--name, --chat-template and --mmproj need the whole model, so leave out --layers")
         room = _room_digests(state_dir(state)) if is_short_name(name) else None
-        model = fetch(name, store, layers, variant=variant, quantize=quantize, room=room)
+        update = Update.ONLY if if_newer else Update.ANYWHERE
+        model = fetch(name, store, layers, variant=variant, quantize=quantize, room=room, update=update)
     except MeshdError as error:
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
@@ -121,11 +127,16 @@ def fetch(
     variant: Variant | None = None,
     quantize: str | None = None,
     room: Mapping[str, str] | None = None,
+    update: Update | None = None,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr."""
     from meshd.inference.text.trial import try_chat
+    from meshd.install.bootstrap import InstallFailed, pip_settings
     from meshd.models.pull import pull as pull_into
+    from meshd.models.updates import Update
 
+    with suppress(InstallFailed, KeyError):  # the hub's client reads only variables
+        os.environ.setdefault("PIP_CERT", pip_settings(Path(sys.executable))["cert"])
     before = store.digests()
     with bars() as progress:
 
@@ -157,6 +168,7 @@ def fetch(
             try_out=try_out,
             quantize=quantize,
             room=room,
+            update=update or Update.LOCAL,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")

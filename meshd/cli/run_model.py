@@ -61,6 +61,7 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed, row_of, seeing_form
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
+from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
 from meshd.vocabulary import MB, is_model_name, stored_name
 
@@ -132,12 +133,13 @@ def run(
             return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
-        usual = 0.0 if asked else ask.CHAT_TEMPERATURE
+        if temperature is None and not asked:
+            temperature = ask.chat_temperature(room, name)
         body = {
             "model": name,
             "max_tokens": limit,
             "seed": seed,
-            "temperature": usual if temperature is None else temperature,
+            "temperature": temperature,
             **options,
         }
         if asked:
@@ -408,10 +410,12 @@ class Launch:
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
             raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
-        twins = (name for name, its in served.items() if its["digest"] == model.spec.digest)
+        twins = [name for name, its in served.items() if its["digest"] == model.spec.digest]
         if suffix:
             return model.name + suffix, ""
-        return next(twins, model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
+        if has_presets(self._store, model.spec.digest):  # then its names are not interchangeable
+            twins = []
+        return next(iter(twins), model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
 
     def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
         """Refuse, without a network, a model that has no source or cannot run here."""

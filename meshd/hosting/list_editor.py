@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -24,6 +25,7 @@ from meshd.hosting.stock import Stock, describe
 from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
+from meshd.models.presets import set_preset
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
 from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
@@ -31,6 +33,7 @@ from meshd.room_list.service import ListService, wall_us
 from meshd.sharing.fetch import Fetcher
 
 LOOK_S: Final = 0.5
+_MAX_WARNINGS: Final = 32
 _NAME_CHARS: Final = 190  # leaves room for a dtype
 
 
@@ -40,6 +43,8 @@ class Addition:
 
     state: PullState
     ask: bool  # the room is to load it too
+    update: bool = False  # its source is asked for a newer one
+    warnings: list[str] = field(default_factory=list)  # of its pull
     model: KnownModel | None = None
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
@@ -83,10 +88,11 @@ class ListEditor:
 
     # --- add ----------------------------------------------------------------------------------------------------------
 
-    def add(self, typed: str, *, ask: bool, digest: str = "") -> Addition:
+    def add(self, typed: str, *, ask: bool, digest: str = "", update: bool = False) -> Addition:
         """Begin to put a model on the list. Raises CallerError.
 
         ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
+        ``update``: a model that the room has already is replaced if its source has a newer one.
         """
         given = _checked(typed, "model")
         name = given.partition(",")[0]
@@ -100,7 +106,7 @@ class ListEditor:
             if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
                 raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
             del self._additions[failed]
-        addition = self._additions[name] = Addition(PullState(name, stage=""), ask)
+        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update)
         self._nursery.start_soon(self._add, given, digest, addition)
         return addition
 
@@ -127,6 +133,8 @@ class ListEditor:
         try:
             with addition.scope:
                 found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
+                if found and found.files and addition.update:
+                    found = await self._update(found, addition)
                 addition.model = found or await self._pull(given, addition)
                 if is_short_name(given):
                     await trio.to_thread.run_sync(note_typed, self._stock.store.root, addition.model.name, given)
@@ -204,15 +212,27 @@ class ListEditor:
         if self._config.offline:
             raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
 
-        def on_line(line: str) -> None:
-            if found := model.progress_in(line):
-                addition.state = PullState(addition.state.name, found[0], round(100 * found[1]), model.size_in(line))
-
         addition.state = PullState(addition.state.name, "download")
-        await model.fetch(name, self._config, on_line)
+        await model.fetch(name, self._config, partial(_note_line, addition))
         if (found := await self._stored(name)) is None:
             raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
         return found
+
+    async def _update(self, known: KnownModel, addition: Addition) -> KnownModel:
+        """The model that the name means once this device has looked at its source."""
+        name = known.stored_name
+        stored = await trio.to_thread.run_sync(self._stock.store.find, name)
+        obstacle = ""
+        if stored is None or stored.spec.digest != known.files:
+            obstacle = "pull it at a device that has it"
+        elif self._config.offline and (stored.manifest.revision or not stored.manifest.source.startswith("gguf:")):
+            obstacle = "this node's setting `offline` forbids the hub"
+        if obstacle:
+            addition.warnings.append(f"could not look for a newer {name}, so the stored one stays: {obstacle}")
+            return known
+        await model.fetch(name, self._config, partial(_note_line, addition), if_newer=True)
+        pulled = await self._stored(known.given)
+        return known if pulled is None or pulled.files == known.files else _under(known.name, pulled)
 
     def _pulled_elsewhere(self, name: str) -> PullState | None:
         """Another node's pull of this model. Of two that have not begun, that of the lower node id goes first."""
@@ -295,8 +315,19 @@ class ListEditor:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
         if known.files and (kept := await trio.to_thread.run_sync(self._stock.store.prefer, name, known.files)):
             await trio.to_thread.run_sync(self._stock.store.remove, kept)
+        if known.files:
+            preset = await self._follower.preset(known.name, known.files)
+            await trio.to_thread.run_sync(set_preset, self._stock.store, name, known.files, preset)
         self._list(_under(name, known), join=True)
         await self._publish()
+
+
+def _note_line(addition: Addition, line: str) -> None:
+    """Take a line of `meshd pull`."""
+    if found := model.progress_in(line):
+        addition.state = PullState(addition.state.name, found[0], round(100 * found[1]), model.size_in(line))
+    elif warning := model.warning_in(line):
+        addition.warnings = [*addition.warnings, warning][-_MAX_WARNINGS:]
 
 
 def _checked(typed: str, param: str) -> str:

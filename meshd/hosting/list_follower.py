@@ -30,6 +30,7 @@ from meshd.hosting.model import footprint_of
 from meshd.hosting.serving import rooms_digest
 from meshd.hosting.stock import Stock
 from meshd.models.names import find_model
+from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
 from meshd.models.typed_names import label
 from meshd.room_list.messages import (
     INSTALLING,
@@ -48,6 +49,7 @@ from meshd.vocabulary import MAX_MODELS, stored_name
 
 LOOK_S: Final = 0.5
 RETRY_S: Final = 3.0
+UNWRITTEN_S: Final = 60.0
 GRACE_S: Final = (
     6.0  # nodes that start together find each other within this time, so a fetch that fails is no trouble yet
 )
@@ -103,6 +105,7 @@ class ListFollower:
         if await self._stock.refresh():
             self._notice_pulls()
             self._delete_what_is_due()
+            self._adopt_presets()
             digests = self._stock.digests or {}
             for host, folder in folders.items():
                 files = digests.get(stored_name(host.name))
@@ -116,7 +119,9 @@ class ListFollower:
         """Bring up to date what this node says of itself."""
         pulled = self.pulled() if self._config.follows_room else ()
         contexts = dict(islice((self._contexts_when_stopped | self._expected.tokens).items(), MAX_LISTED))
-        self._room.report(NodeReport(0, self._troubles(), self.pulls(), pulled, contexts, self._typed()))
+        self._room.report(
+            NodeReport(0, self._troubles(), self.pulls(), pulled, contexts, self._typed(), self._stock.presets)
+        )
 
     def _typed(self) -> dict[str, str]:
         """The names that were typed on this device. Those of the node's settings win."""
@@ -129,6 +134,34 @@ class ListFollower:
     def pulled(self) -> tuple[KnownModel, ...]:
         """The models that the store has whole, and is not about to delete."""
         return tuple(known for known in self._stock.whole if known.name not in self._room.own.deleting)
+
+    def has_presets(self) -> bool:
+        return bool(self._presets())
+
+    async def preset(self, name: str, files: str) -> Preset:
+        """The latest preset that any node has for a name which means these files."""
+        if any(record.files == files for record in self._stock.presets):
+            await self._stock.refresh()  # a pull may have changed it a moment ago
+        return preset_in(self._presets(), stored_name(name), files)
+
+    def _presets(self) -> list[PresetRecord]:
+        reported = (record for _, report in self._room.reports()[1:] if report for record in report.presets)
+        return [*self._stock.presets, *reported]
+
+    def _adopt_presets(self) -> None:
+        """Keep the neighbours' presets for the models of this store, so that they outlast the device that imported them."""
+        stored = set((self._stock.digests or {}).values())
+        records = latest(record for record in self._presets() if record.files in stored)
+        if records != self._stock.presets:
+            self._begin("the room's presets", self._keep_presets, records)
+
+    async def _keep_presets(self, records: tuple[PresetRecord, ...]) -> None:
+        try:
+            await trio.to_thread.run_sync(keep_presets, self._stock.store, records)
+        except MeshdError:
+            await trio.sleep(UNWRITTEN_S)  # requests get them from the reports meanwhile
+            raise
+        await self._stock.refresh()
 
     def changing(self, name: str) -> bool:
         """Whether this node is about to serve other files under a name than it does now."""

@@ -25,6 +25,7 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
+_WARNING: Final = "meshd: warning: "
 _PROGRESS: Final = re.compile(r"([a-z]+) (100|[0-9]{1,2}) %(?: of ([0-9]{1,9}) MB)?")
 
 
@@ -69,8 +70,11 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Loc
     return LocalModel.stored(model)
 
 
-async def fetch(name: str, config: Config, log: Callable[[str], None], layers: LayerRange | None = None) -> None:
-    """Run `meshd pull` in a child process and pass its lines to ``log``. ``layers`` limits the download.
+async def fetch(
+    name: str, config: Config, log: Callable[[str], None], layers: LayerRange | None = None, *, if_newer: bool = False
+) -> None:
+    """Run `meshd pull` in a child process and pass its lines to ``log``. ``layers`` limits the download. ``if_newer``: a stored
+    model is left alone unless its source has a newer one.
 
     Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
     last line.
@@ -80,6 +84,8 @@ async def fetch(name: str, config: Config, log: Callable[[str], None], layers: L
     command += ["--state-dir", str(config.state), "--models-dir", str(config.store)]
     if layers is not None:
         command += ["--layers", str(layers)]
+    if if_newer:
+        command.append("--if-newer")
     last, status, document = "", -1, bytearray()
 
     async def read(stdout: trio.abc.ReceiveStream) -> None:
@@ -113,6 +119,11 @@ def progress_in(line: str) -> tuple[str, float] | None:
     """The stage and its progress (0..1) in a line of `meshd pull`; None for other lines."""
     found = _PROGRESS.match(line)
     return (found[1], int(found[2]) / 100) if found else None
+
+
+def warning_in(line: str) -> str:
+    """The warning in a line of `meshd pull`; "" for other lines."""
+    return line.removeprefix(_WARNING) if line.startswith(_WARNING) else ""
 
 
 def size_in(line: str) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -9,11 +10,14 @@ from typing import Final
 
 import trio
 
-from meshd.errors import MeshdError, ModelRefused
+from meshd.errors import MeshdError, ModelRefused, StateError
 from meshd.models.manifest import as_dtype
+from meshd.models.presets import PresetRecord, read_presets
 from meshd.models.store import LocalModel, ModelStore
 from meshd.models.typed_names import read_typed
 from meshd.room_list.messages import MAX_LISTED, KnownModel
+
+log = logging.getLogger(__name__)
 
 READ_S: Final = 1.0
 
@@ -47,13 +51,15 @@ class _Reading:
 
 class Stock:
     """``digests``: the files that each name means; None until the store is read. ``whole``: the models that lack no layer.
-    ``typed``: see `read_typed`."""
+    ``typed``: see `read_typed`. ``presets``: see `read_presets`."""
 
     def __init__(self, store: ModelStore) -> None:
         self.store = store
         self.digests: Mapping[str, str] | None = None
         self.whole: tuple[KnownModel, ...] = ()
         self.typed: Mapping[str, str] = {}
+        self.presets: tuple[PresetRecord, ...] = ()
+        self._presets_fault = ""
         self._shown = self._last = _Reading({}, None, {})
         self._reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
 
@@ -84,10 +90,21 @@ class Stock:
             return describe(replace(local, spec=replace(as_dtype(local.spec, dtype or local.spec.dtype), name=name)))
         return None
 
+    def _read_presets(self) -> None:
+        """Without its presets a store still serves, and gets them again from the neighbours."""
+        try:
+            self.presets = read_presets(self.store)
+        except StateError as error:
+            self.presets = ()
+            if error.message != self._presets_fault:
+                log.warning("models may lack their system prompts and parameters: %s", error.message)
+            self._presets_fault = error.message
+
     def _read(self) -> _Reading:
         """A reading that comes too late is kept for the next call. New layers of a model change only the root's time."""
         root, digests = self.store.root, self.store.digests()
         self.typed = read_typed(root)
+        self._read_presets()
         changed_at = root.stat().st_mtime_ns if digests else None
         if (digests, changed_at) != (self._last.digests, self._last.changed_at):
             whole = {}

@@ -92,7 +92,8 @@ class ModelRoutes:
     async def _pull(self, request: Request, writer: Writer) -> Response | None:
         fields = read_json(request.body)
         streams = fields.get("stream") is None or fields.flag("stream")
-        addition = self._editor.add(_ollama_name(fields).removesuffix(":latest"), ask=False)
+        name = _ollama_name(fields).removesuffix("@main").removesuffix(":latest")
+        addition = self._editor.add(name, ask=False, update=True)
         if streams:
             await writer.start(200, NDJSON_HEADERS)
             await _stream_progress(addition, writer)
@@ -102,8 +103,10 @@ class ModelRoutes:
                 self._editor.forget(addition)  # its only caller hears of the failure
             raise _for_ollama(addition.error)
         if not streams:
-            return json_response({"status": "success"})
-        await writer.send(_line({"status": "writing manifest"}) + _line({"status": "success"}))
+            warnings = {"warnings": addition.warnings} if addition.warnings else {}
+            return json_response({"status": "success", **warnings})
+        statuses = [*addition.warnings, "writing manifest", "success"]
+        await writer.send(b"".join(_line({"status": status}) for status in statuses))
         return None
 
     async def _delete(self, request: Request, _writer: Writer) -> Response:

@@ -20,6 +20,7 @@ from meshd.errors import DeadlineExceeded, NotReady
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.models.names import find_model
+from meshd.models.presets import Preset
 from meshd.models.typed_names import labels
 from meshd.node.status import ThisNode
 from meshd.room_list.messages import INSTALLING, MAX_RECORDS, STOPPED, KnownModel, ListRecord
@@ -83,6 +84,16 @@ class RoomModels:
             self._typed |= report.typed if report else {}
         self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
         return labels(names, self._typed)
+
+    async def preset(self, model: str, digest: str) -> Preset:
+        """See `OnDemand.preset`. The name in the request decides, since several may mean the same weights."""
+        if not self._follower.has_presets():
+            return Preset()
+        known = self._editor.known()
+        served = [name for name, offered in self._editor.offered().items() if offered == digest]
+        name = find_model(model, [*known, *self._names_served()]) or next(iter(served), "")
+        is_known = name in known and known[name].digest == digest
+        return await self._follower.preset(name, known[name].files if is_known else digest)
 
     def _expected_context(self, known: KnownModel) -> int:
         """What a node that has a model's files expects the room to hold of it, else the model's own context."""

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct, field
 from meshd.errors import UsageError
 from meshd.links.codec import Count, HexNodeId, Packed, Size
 from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.presets import PresetRecords
 from meshd.vocabulary import MAX_LAYERS, is_model_name, stored_name
 
 MAX_LISTED: Final = 256
@@ -140,6 +141,7 @@ class NodeReport(Struct, frozen=True):
     ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
     ``contexts``: the context that the room would give those of them that it does not serve, by digest.
     ``typed``: the short names under which its user asked for models, by their stored names.
+    ``presets``: those that its store has, wherever they were made.
     """
 
     serial: Count = 0
@@ -148,6 +150,7 @@ class NodeReport(Struct, frozen=True):
     pulled: Annotated[tuple[KnownModel, ...], Meta(max_length=MAX_LISTED)] = ()
     contexts: Annotated[dict[_Digest, Size], Meta(max_length=MAX_LISTED)] = {}
     typed: Annotated[dict[_Name, _Name], Meta(max_length=MAX_LISTED)] = {}
+    presets: PresetRecords = ()
 
 
 ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]
