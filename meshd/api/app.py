@@ -35,9 +35,10 @@ from meshd.api.message import Handler, HeadedWriter, Headers, Request, Response,
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, answer_openai
-from meshd.api.parameters import CHAIN, OPENAI, Dialect, read_parameters, unread
+from meshd.api.parameters import CHAIN, OPENAI, Dialect, unread
 from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import PICTURE_BODY_BYTES
+from meshd.api.presets import read_with_preset
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
 from meshd.api.sse import stream_events
 from meshd.api.start_wait import StartWait, chain_patience_s
@@ -275,9 +276,17 @@ class App:
                     left_s = None if limit_s is None else limit_s - asked.waited_s
                     if (local := self._lookup.local(meant)) and (own := owner(local, request.tenant)):
                         typed = request.headers.get(TYPED_MODEL, model) if request.passed_on else model
-                        own = replace(own, spec=replace(own.spec, name=label(own.spec.name, typed)), pdfs=self._pdfs)
+                        preset = await self._lookup.preset(typed or local.name, own.spec.digest)
+                        own = replace(
+                            own,
+                            spec=replace(own.spec, name=label(own.spec.name, typed)),
+                            pdfs=self._pdfs,
+                            preset=preset,
+                        )
                         require_task(own, task)
-                        read, ignored = (fields, []) if task else read_parameters(fields, dialect, own.text.template)
+                        read, ignored = (
+                            (fields, []) if task else read_with_preset(fields, dialect, own.text.template, preset)
+                        )
                         named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])
                         async with nullcontext() if task is None else local.using(keep_s, left_s):
                             return await run(read, own, local, request.later(trio.current_time() - began), way_out)

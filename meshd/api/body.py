@@ -18,6 +18,7 @@ from meshd.api.notes import Notes
 from meshd.api.parameters import supported
 from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import RequestPictures
+from meshd.api.presets import with_opening
 from meshd.api.tools import read_tools
 from meshd.api.truncation import cuts, from_cut
 from meshd.chain.steps import tenant_key
@@ -26,6 +27,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
 from meshd.inference.text.tool_formats import HERMES, SMOLLM3, ChatMessage, described_turns, native_turns
 from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.models.presets import NO_PRESET, Preset
 from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
@@ -44,6 +46,7 @@ class EntryModel:
     embedder: EmbedderSpec | None = None
     tenant: str = ""
     pdfs: PdfService = field(default_factory=PdfService)
+    preset: Preset = NO_PRESET
 
 
 def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
@@ -132,6 +135,7 @@ async def chat_prompt(
     context = owner.spec.context
     read_pdf = partial(owner.pdfs.text, owner.tenant, _PDF_CHARS_PER_TOKEN * context)
     messages = await read_messages(fields.get("messages"), notes or Notes(strict=True), owner.pictures, read_pdf)
+    messages = with_opening(messages, owner.preset)
     tools = read_tools(fields).tools
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)

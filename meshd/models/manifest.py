@@ -56,7 +56,7 @@ class SidecarRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class Provenance:
     """What a later pull needs to bring the model up to date."""
 
     revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
@@ -77,7 +77,7 @@ class Manifest:
     projector: SidecarRecord | None = None
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
-    origin: Origin | None = None
+    origin: Provenance | None = None
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -189,7 +189,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             projector=_sidecar(document, "projector"),
             draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
-            origin=msgspec.convert(document.get("origin"), Origin | None),
+            origin=msgspec.convert(document.get("origin"), Provenance | None),
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error

@@ -30,7 +30,7 @@ from meshd.models.gguf.reader import open_gguf
 from meshd.models.hub import HubRepository
 from meshd.models.hub_tensors import fetch_layers, find_places
 from meshd.models.imports import is_complete, is_import, refuse_worse, source_of, take_preset, warn_of_dialect
-from meshd.models.manifest import MANIFEST_FILE, Origin, read_manifest
+from meshd.models.manifest import MANIFEST_FILE, Provenance, read_manifest
 from meshd.models.names import find_model, is_imported
 from meshd.models.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.presets import NO_PRESET, set_preset
@@ -451,7 +451,7 @@ def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source
         if source.tag and source.quantised and model.spec.dtype in SAFETENSORS:
             return None, source  # it was converted before llama.cpp was installed
         if not source.revision:
-            followed = Origin((model.manifest.origin or Origin()).revision)
+            followed = Provenance((model.manifest.origin or Provenance()).revision)
             source = replace(source, revision=model.manifest.revision, origin=followed)
         elif model.manifest.revision != _repository(source, store, lambda _: None).find_commit():
             return None, source

@@ -27,7 +27,7 @@ from meshd.models.catalog import (
     with_quantisation,
 )
 from meshd.models.gguf.reader import gguf_name
-from meshd.models.manifest import Origin
+from meshd.models.manifest import Provenance
 from meshd.models.names import ascii_name, without_host
 from meshd.models.quantize.mixtures import mixture_named
 from meshd.vocabulary import is_model_name
@@ -53,7 +53,7 @@ class Source:
     mixture: str = ""  # the checkpoint at ``place`` is quantised to this, such as Q4_K_M
     projector: Path | None = None  # of a GGUF that has it elsewhere than beside it
     checkpoint: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
-    origin: Origin = field(default_factory=Origin)  # goes into the manifest
+    origin: Provenance = field(default_factory=Provenance)  # goes into the manifest
     hashes: Mapping[Path, str] = field(default_factory=dict)  # that another program has recorded for local files
 
     @property
@@ -127,7 +127,7 @@ def _on_hub(text: str, known: Collection[str], *, quantised: bool) -> Source | N
         name = BUILT_IN
     sized, _ = with_quantisation(base)
     checkpoint = sized.repository if sized and place == sized.repository + GGUF_SUFFIX and not revision else ""
-    origin = Origin("" if revision == "main" else revision)
+    origin = Provenance("" if revision == "main" else revision)
     return Source("hub", name, place, revision, tag=tag, checkpoint=checkpoint, origin=origin)
 
 

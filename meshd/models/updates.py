@@ -10,7 +10,7 @@ from meshd.dtypes import GGUF
 from meshd.errors import LocalError, ModelNotFound
 from meshd.models.hub import HubRepository
 from meshd.models.imports import source_of
-from meshd.models.manifest import Origin
+from meshd.models.manifest import Provenance
 from meshd.models.other_stores import OLLAMA, FoundModel
 from meshd.models.repair import remembered_source
 from meshd.models.sidecars import PROJECTOR
@@ -38,7 +38,7 @@ def could_not_look(model: StoredModel, why: str) -> str:
 def is_newer_on_hub(model: StoredModel, source: Source, store: ModelStore, warn: Callable[[str], None]) -> bool:
     """Whether the files that the model was made of have changed. A commit that changes only other files is no reason to pull."""
     manifest = model.manifest
-    origin = manifest.origin or Origin()
+    origin = manifest.origin or Provenance()
     if not (manifest.revision or manifest.source.startswith("hub:")):
         warn(could_not_look(model, f"it was made of another file, and `meshd pull {model.name}@main` takes the hub's"))
         return False
@@ -76,13 +76,13 @@ def has_changed(model: StoredModel, found: FoundModel, store: ModelStore, *, qua
         return not receipt.is_file() or receipt.read_bytes() != model.spec.digest.encode()
     projector = model.manifest.projector
     has_new_projector = found.projector and found.projector.name != f"{_BLOB}{projector and projector.sha256}"
-    keeps_projector = model.spec.dtype not in GGUF or "projector" in (model.manifest.origin or Origin()).own
+    keeps_projector = model.spec.dtype not in GGUF or "projector" in (model.manifest.origin or Provenance()).own
     return model.manifest.source != f"gguf:{found.path.name}" or bool(has_new_projector and not keeps_projector)
 
 
 def own_parts(model: StoredModel) -> Variant | None:
     """The template and projector that the user gave the model, which its successor gets too. Raises UsageError."""
-    own = (model.manifest.origin or Origin()).own
+    own = (model.manifest.origin or Provenance()).own
     template = model.path / TEMPLATE_FILE
     projector = model.path / PROJECTOR.file
     has_template = template.is_file() and ("template" in own or model.spec.dtype in GGUF)  # a GGUF brings no such file

@@ -44,7 +44,7 @@ class Variant:
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """See `Origin.own`."""
+        """See `Provenance.own`."""
         given = {"template": self.template, "projector": self.mmproj}
         return tuple(part for part, value in given.items() if value is not None)
 

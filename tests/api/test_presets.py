@@ -1,0 +1,42 @@
+"""What a request says comes before its model's preset."""
+
+import pytest
+
+from meshd.api.fields import Fields
+from meshd.api.parameters import CHAIN, OPENAI
+from meshd.api.presets import read_with_preset, shown_by_ollama
+from meshd.inference.text.text import TemplateFacts
+from meshd.models.presets import Parameters, Preset
+
+PRESET = Preset(parameters=Parameters(temperature=0.25, seed=7, max_tokens=9, stop=["### User:", "\n"]))
+
+
+@pytest.mark.parametrize("dialect", [OPENAI, CHAIN])
+@pytest.mark.parametrize(
+    ("given", "name", "value"),
+    [
+        ({}, "temperature", 0.25),
+        ({}, "stop", ["### User:", "\n"]),
+        ({"temperature": None}, "temperature", 0.25),
+        ({"temperature": 0}, "temperature", 0),
+        ({"temperature": 0}, "max_tokens", 9),
+        ({"options": {"temperature": 0}}, "temperature", 0),
+        ({"stop": []}, "stop", []),
+        ({"stop_sequences": ["x"]}, "stop", ["x"]),
+        ({"n_predict": 2}, "max_tokens", 2),
+    ],
+)
+def test_a_parameter_of_the_request_wins_in_any_spelling(dialect, given, name, value):
+    read, _ = read_with_preset(Fields(given), dialect, TemplateFacts(), PRESET)
+    assert read.get(name) == value
+
+
+@pytest.mark.parametrize(("given", "name"), [({"max_completion_tokens": 2}, "max_tokens"), ({"seed": -1}, "seed")])
+def test_what_the_request_settles_otherwise_is_not_filled_in(given, name):
+    read, _ = read_with_preset(Fields(given), OPENAI, TemplateFacts(), PRESET)
+    assert not read.given(name)
+
+
+def test_parameters_are_shown_as_ollama_does():
+    lines = [line.split(maxsplit=1) for line in shown_by_ollama(PRESET)["parameters"].splitlines()]
+    assert lines[2:] == [["num_predict", "9"], ["stop", '"### User:"'], ["stop", r'"\n"']]
