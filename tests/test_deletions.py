@@ -27,7 +27,7 @@ REASONS = {
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
         inference.worker.record_qspec:2 models.backup:2 models.repair_log models.shard:3""",
     "a file of the store or the state folder by its exact name": """
-        cli.background models.pull models.registry:1 models.typed_names hosting.kept_models:1 hosting.last_range
+        cli.background models.presets:1 models.pull models.registry:1 models.typed_names hosting.kept_models:1 hosting.last_range
         gossip.beacons.counter gossip.seeds identity.block_list identity.local_key identity.mesh_key identity.read_key
         invites.service:1 node.leaving:1 node.log_file:1 routing.memory upgrade.consent:1 upgrade.mailbox:2
         room_list.service install.services.keepalive install.services.watchdog:1""",
