@@ -189,7 +189,7 @@ class Config:
         parsers.choice("auto", "cpu", "gpu", "cuda", "mps", "rocm", "vulkan", "xpu"),
         "auto",
         "auto|cpu|gpu|cuda|mps|rocm|vulkan|xpu",
-        "where the layers run (auto: on a GPU if there is one)",
+        "where the layers run (auto: on a GPU that works and is worth it)",
     )
     dtype: str = _option(
         parsers.choice("auto", *SAFETENSORS),
