@@ -258,7 +258,7 @@ class App:
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
             model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
-            if not model and task is not None and (model := await self._lookup.default_for(task)):
+            if not model and task is not None and (model := await self._lookup.default_for(task, request)):
                 fields = fields.replaced({"model": model})
                 request = replace(request, body=fields.encoded())
             named: list[tuple[str, str]] = []  # headers that are known once the parameters are read
@@ -269,7 +269,7 @@ class App:
             keep_s = read_keep_alive(fields, strict=False)
 
             async def answer(way_out: Writer) -> Response | None:
-                woken = await self._wake(model, None if limit_s is None else limit_s - request.waited_s)
+                woken = await self._wake(model, request, None if limit_s is None else limit_s - request.waited_s)
                 start = StartWait()
                 while True:
                     asked, meant = request.later(trio.current_time() - began), self._lookup.meant(woken)
@@ -310,8 +310,9 @@ class App:
 
         return handler
 
-    async def _wake(self, model: str, deadline_s: float | None) -> str:
-        return await self._on_demand.wake(model, deadline_s) if self._on_demand else model
+    async def _wake(self, model: str, request: Request, deadline_s: float | None) -> str:
+        may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
+        return await self._on_demand.wake(model, deadline_s, may_list=may_list) if self._on_demand else model
 
     def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
         """Return the request with the room's name in place of a short one, which an older node may not know."""
@@ -363,21 +364,25 @@ class App:
 
         async def handler(request: Request, writer: Writer) -> Response | None:
             fields = await read_body(request.body)
-            model = fields.text("model") or await self._lookup.default_for("") or next(iter(self._lookup.names()), "")
+            model = (
+                fields.text("model")
+                or await self._lookup.default_for("", request)
+                or next(iter(self._lookup.names()), "")
+            )
             keep_s = read_keep_alive(fields, strict=request.path.startswith("/api/"))
             translation = read(fields, ReplyStamp(uuid.uuid4().hex, time.time(), model))
             if isinstance(translation, Translation):
                 translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)
             if keep_s is None or request.right is Right.ADMIN:
-                return json_response(translation | await self._preload(model, keep_s, request.tenant))
+                return json_response(translation | await self._preload(model, keep_s, request))
             if keep_s:
-                await self._preload(model, None, request.tenant)
+                await self._preload(model, None, request)
             return json_response(translation, headers=(_KEEP_ALIVE_IGNORED,))
 
         return handler
 
-    async def _preload(self, model: str, keep_s: float | None, tenant: str) -> Json:
+    async def _preload(self, model: str, keep_s: float | None, request: Request) -> Json:
         """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
         if (
             keep_s == 0
@@ -385,11 +390,11 @@ class App:
             and not (await self._lookup.card(model)).hive.whole
         ):
             return {"done_reason": "unload"}
-        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, math.inf))
+        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, request, math.inf))
         self._lookup.digest_of(model)  # raises unless the model is served
         local = self._lookup.local(model)
         if local is not None and (keep_s != 0 or self._lookup.named(model)[0].whole):
-            with self._owned.share(tenant, 1):
+            with self._owned.share(request.tenant, 1):
                 async with local.using(keep_s, math.inf):
                     pass
         return {"done_reason": "unload"} if keep_s == 0 else {}

@@ -8,7 +8,7 @@ from functools import partial
 
 from meshd.api.body import announced, not_ready, owner, sees
 from meshd.api.coverage import Hive, View, known_models, view_of
-from meshd.api.message import Request
+from meshd.api.message import Request, Right
 from meshd.api.model_cards import ModelCard, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import NotServed, model_json
@@ -83,11 +83,11 @@ class ModelLookup:
     def view(self, digest: str) -> View:
         return view_of(self._node.models(), digest)
 
-    async def default_for(self, task: str) -> str:
+    async def default_for(self, task: str, request: Request) -> str:
         """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
         if not task and self.first.embedder() is None:
             return ""
-        return next((card.hive.model for card in await self.cards() if card.hive.task == task), "")
+        return next((card.hive.model for card in await self.cards(request) if card.hive.task == task), "")
 
     def served_cards(self) -> list[ModelCard]:
         """Return the models that nodes offer, and that are loaded or that a request would load."""
@@ -106,9 +106,10 @@ class ModelLookup:
                 )
         return list(cards.values())
 
-    async def cards(self) -> list[ModelCard]:
-        """Return all that apps may ask for, the loaded models first."""
-        known = await self._on_demand.known() if self._on_demand else ()
+    async def cards(self, request: Request | None = None) -> list[ModelCard]:
+        """Return all that apps may ask for, the loaded models first. A guest is offered only what its request would load."""
+        is_guest = request is not None and request.right is Right.INFER
+        known = await self._on_demand.known(unlisted=not is_guest) if self._on_demand else ()
         cards = with_known(self.served_cards(), known, self._created)
         return sorted(self.labelled(cards), key=lambda card: not card.hive.whole)
 

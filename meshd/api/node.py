@@ -122,7 +122,9 @@ class ApiModel(Protocol):
 class OnDemand(Protocol):
     """The models that are on the room's list, or pulled, whether a node serves them now or not."""
 
-    async def known(self) -> Sequence[KnownModel]: ...
+    async def known(self, *, unlisted: bool) -> Sequence[KnownModel]:
+        """``unlisted``: with those that are only pulled."""
+        ...
 
     def sees(self) -> bool:
         """Whether one of them takes pictures."""
@@ -140,10 +142,11 @@ class OnDemand(Protocol):
         """The models of ``GET /mesh/models``."""
         ...
 
-    async def wake(self, model: str, deadline_s: float | None) -> str:
+    async def wake(self, model: str, deadline_s: float | None, *, may_list: bool) -> str:
         """If ``model`` means one of them, have it served, wait for that, and return the name or digest that it is served under.
 
-        Any other ``model`` is returned as it is. Raises DeadlineExceeded, NotReady, Conflict.
+        Any other ``model`` is returned as it is. ``may_list``: the caller may put a pulled model on the room's list.
+        Raises DeadlineExceeded, NotReady, Conflict, ModelNotFound.
         """
         ...
 

@@ -87,8 +87,8 @@ class RoomRoutes:
     async def routing(self, request: Request, _writer: Writer) -> Response:
         return json_response(self._node.routing(self._lookup.meant(request.query.get("model", "")) or None))
 
-    async def models(self, _request: Request, _writer: Writer) -> Response:
-        cards = under_both_names(await self._lookup.cards())
+    async def models(self, request: Request, _writer: Writer) -> Response:
+        cards = under_both_names(await self._lookup.cards(request))
         listed = models_json([card.hive for card in cards])
         models = [model | card.v1_fields() for model, card in zip(listed["data"], cards, strict=True)]
         return json_response(listed | {"data": models, "has_more": False})
@@ -107,8 +107,8 @@ class RoomRoutes:
     async def metrics(self, _request: Request, _writer: Writer) -> Response:
         return self._node.metrics()
 
-    async def ollama_tags(self, _request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.tag() for card in under_both_names(await self._lookup.cards())]})
+    async def ollama_tags(self, request: Request, _writer: Writer) -> Response:
+        return json_response({"models": [card.tag() for card in under_both_names(await self._lookup.cards(request))]})
 
     async def ollama_ps(self, _request: Request, _writer: Writer) -> Response:
         cards = self._lookup.labelled(self._lookup.served_cards())

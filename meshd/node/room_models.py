@@ -16,7 +16,7 @@ from meshd.chain.context import advertised_context
 from meshd.config import Config
 from meshd.directory import Member
 from meshd.doctor.layers import absent, arriving
-from meshd.errors import DeadlineExceeded, NotReady
+from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.models.names import find_model
@@ -67,12 +67,15 @@ class RoomModels:
         self._used_at: dict[str, float] = {}
         self._typed: dict[str, str] = {}
         node.left_out = self.left_out
+        follower.too_large = node.residency.too_large
         node.residency.others_join = self._others_join
 
-    async def known(self) -> Sequence[KnownModel]:
+    async def known(self, *, unlisted: bool) -> Sequence[KnownModel]:
         await self._follower.look()
         listed, offered = {record.model.name for record in self._room.table.listed()}, self._editor.offered()
-        known = [each for name, each in self._editor.known().items() if name in listed or name not in offered]
+        known = [
+            each for name, each in self._editor.known().items() if name in listed or (unlisted and name not in offered)
+        ]
         return [structs.replace(each, context=self._expected_context(each)) for each in known]
 
     def sees(self) -> bool:
@@ -206,8 +209,10 @@ class RoomModels:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    async def wake(self, model: str, deadline_s: float | None) -> str:
+    async def wake(self, model: str, deadline_s: float | None, *, may_list: bool) -> str:
         """See `OnDemand.wake`."""
+        if not model:
+            self._follower.choose_default()  # it may have loaded a moment ago
         known = self._meant(model)
         if known is None and model and not self._served(model):
             await self._follower.look()  # it may have been pulled a moment ago
@@ -217,7 +222,7 @@ class RoomModels:
         self._note_use(known.name)
         if not self._has_arrived(known):
             with trio.move_on_after(math.inf if deadline_s is None else deadline_s) as limit:
-                known = await self._wait(known)
+                known = await self._wait(known, may_list=may_list)
             if limit.cancelled_caught:
                 raise DeadlineExceeded(f"the request's deadline came while it waited for {known.name} to load")
         host = self._follower.host_of(known)
@@ -233,7 +238,7 @@ class RoomModels:
         """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
         known, served = self._editor.known(), self._names_served()
         if not model:
-            model = next(iter([*served, *(record.model.name for record in self._room.table.listed())]), "")
+            model = next(iter([*served, *(record.model.name for record in self._room.table.last_run_first())]), "")
         name = find_model(model, [*known, *served]) or find_model(model, served) or ""
         record = self._room.table.get(name)
         if record is not None and (record.listed or self._follower.changing(name)):
@@ -251,7 +256,7 @@ class RoomModels:
         stopped = any(report and report.troubles.get(known.name) == STOPPED for _, report in self._room.reports())
         return not stopped and known.digest in self._editor.offered().values()
 
-    async def _wait(self, known: KnownModel) -> KnownModel:
+    async def _wait(self, known: KnownModel, *, may_list: bool) -> KnownModel:
         """Wait until a node takes requests for the model, and return what its name means by then."""
         before, since, woken = None, 0.0, False
         while True:
@@ -264,6 +269,9 @@ class RoomModels:
                 self._arrived[known.name] = self._key(known)
                 return known
             if standing.state == "idle" and not woken:
+                if not (may_list or (record and record.listed)):
+                    why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
+                    raise ModelNotFound(f"{known.name} {why}", param="model")
                 woken = True
                 await self._editor.wake(known)
             if standing != before:
