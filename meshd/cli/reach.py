@@ -145,7 +145,10 @@ def kept(folder: Path) -> dict[str, bool]:
 
 
 def returning(folder: Path) -> list[str]:
-    """The models of the room's list that the folder's node loads at its start, as far as it knows the list."""
+    """The models of the room's list that the folder's node loads at its start, as far as it knows the list.
+
+    The one that was run last comes first.
+    """
     from meshd.room_list import service
 
     try:
@@ -153,6 +156,7 @@ def returning(folder: Path) -> list[str]:
     except StateError:  # the node takes it from the others
         return []
     asked = [record for record in saved.records if record.listed and record.asked]
+    asked.sort(key=lambda record: -record.ran)
     return [record.model.name for record in asked if saved.own.stopped.get(record.model.name) != record.asked]
 
 

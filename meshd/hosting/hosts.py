@@ -5,7 +5,7 @@ There is always at least one host. On a node without a model it has no name, and
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
@@ -76,6 +76,7 @@ class ModelHosts:
         self.meaning: Callable[[str], str] = lambda _name: ""
         self._all: list[ModelHost] = []
         self._origins: dict[ModelHost, Origin] = {}
+        self._places: dict[ModelHost, int] = {}
         self._kept = kept_models.read(config)
         self._asked_to_load = bool(self._kept)  # to load a model; until then the node follows its settings, or the room
         self.saver = Saver(log, "which models it serves")
@@ -88,8 +89,19 @@ class ModelHosts:
         roster.changed.subscribe(self._on_directory)
 
     def __iter__(self) -> Iterator[ModelHost]:
-        """The hosts in the order of their naming, those with a model first, and of them those that can chat."""
-        return iter(sorted(self._all, key=lambda host: (not host.digest, host.served.embedder is not None)))
+        """Those with a model come first, and of them those that can chat. Then the order of their naming counts, or `arrange`."""
+
+        def place(host: ModelHost) -> tuple[bool, bool, int]:
+            return not host.digest, host.served.embedder is not None, self._places.get(host, -1)
+
+        return iter(sorted(self._all, key=place))
+
+    def arrange(self, hosts: Sequence[ModelHost]) -> None:
+        """Put these hosts in this order, after the others. The first of all answers the requests that name no model."""
+        before = list(self)
+        self._places = {host: place for place, host in enumerate(hosts)}
+        if list(self) != before:
+            self.changed.emit()
 
     @property
     def first(self) -> ModelHost:

@@ -78,6 +78,7 @@ class ListFollower:
             ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
         )
         self.pulls: Callable[[], tuple[PullState, ...]] = tuple
+        self.too_large: Callable[[ModelHost], bool] = lambda _host: False  # for the room's memory
         self._busy: set[str] = set()  # names whose files or host are being changed
         self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
         self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
@@ -112,6 +113,7 @@ class ListFollower:
                 if files is not None and folder.name != f"m-{files}" and not host.closing:
                     self._begin(host.name, self._hosts.renew, host)
         self._follow()
+        self.choose_default()
         self._expect_contexts()
         self.report()
 
@@ -193,6 +195,11 @@ class ListFollower:
         own = self._room.own
         if self._config.room_models is None and not self._config.follows_room and name not in own.joined:
             own.joined.append(name)
+
+    def ran_here(self, name: str) -> None:
+        """Make a model that is run on this node only its default, until another is run."""
+        own = self._room.own
+        own.ran_here[name] = 1 + max([0, *own.ran_here.values(), *(record.ran for record in self._table.listed())])
 
     def stop(self, host: ModelHost) -> None:
         """Leave a host's model alone until the room is asked for it again."""
@@ -403,6 +410,25 @@ class ListFollower:
                 self._asked[record.model.name] = record.asked
                 if record.asked == newest != 0:
                     host.usage.ask()
+
+    def choose_default(self) -> None:
+        """Order the hosts by when their models were run. Those of the settings stay first.
+
+        A model that was just run waits until it has loaded, and one that is too large for ever.
+        """
+        own = self._room.own
+        here = {host.name: host for host in self._hosts if self._hosts.origin(host) is Origin.HERE}
+        own.ran_here = {name: ran for name, ran in own.ran_here.items() if name in here}
+        places = {host: (False, -own.ran_here.get(name, 0)) for name, host in here.items()}
+        for record in self._table.last_run_first():
+            host = self.host_of(record.model)
+            if host is not None and self._hosts.origin(host) is Origin.LIST:
+                places.setdefault(host, self._table.precedence(record))
+
+        def waits(host: ModelHost) -> bool:
+            return self.too_large(host) or (host.usage.asked and not host.gaps.was_whole)
+
+        self._hosts.arrange(sorted(places, key=lambda host: (waits(host), places[host])))
 
     def _adopt_unlisted(self) -> None:
         """A node without models of its own goes on helping those that name theirs, as it does while the list is empty."""

@@ -57,7 +57,10 @@ class ModelRoutes:
         if not fields.flag("room"):
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
             stored = await self._follower.stores(model)
-            return json_response({"model": self._hosts.load(model, origin, exact=stored)})
+            name = self._hosts.load(model, origin, exact=stored)
+            if origin is Origin.HERE:
+                self._follower.ran_here(name)
+            return json_response({"model": name})
         addition = self._editor.add(model, ask=True, digest=_digest(fields))
         with trio.move_on_after(QUICK_S):
             await addition.done.wait()

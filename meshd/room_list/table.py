@@ -58,8 +58,11 @@ class ListTable:
         return [record for record in self.records() if record.listed]
 
     def last_run_first(self) -> list[ListRecord]:
-        """The listed records, by when their models were last run. What a device ran before it joined comes after the room's."""
-        return sorted(self.listed(), key=lambda record: (record.room not in self.keys, -record.ran))
+        return sorted(self.listed(), key=self.precedence)
+
+    def precedence(self, record: ListRecord) -> tuple[bool, int]:
+        """The least is the default: the model that was run last. What a device ran before it joined comes after the room's."""
+        return record.room not in self.keys, -record.ran
 
     def meaning(self, name: str) -> str:
         """The digest that was last pulled under a name; "" if none was."""

@@ -6,8 +6,12 @@ from unittest import mock
 import pytest
 import trio
 
+from meshd.api.guards import Caller, Right
 from meshd.cli.common import lines
 from meshd.errors import CallerError, ModelNotFound, ModelRefused
+from meshd.hosting.stock import describe
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.store import LocalModel
 from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
@@ -225,3 +229,58 @@ async def test_a_restart_of_one_of_two_halves_costs_the_other_no_load(script):
         takes = [line for line in list(script.room.trace)[before:] if "takes layers" in line]
         assert len(takes) == 1
         assert gone.name in takes[0]
+
+
+@story
+async def test_the_model_that_was_run_last_is_the_default_everywhere_and_gets_the_memory(script):
+    async def defaults():
+        await trio.sleep(3.0)
+        return {(await call(each, "/chain", {"prompt": "a", "max_tokens": 1}))["model"] for each in script.room.up}
+
+    n1, n2, _ = await room_of(script, 80, 80, 80)
+    for layers in (5, 6):
+        await administer(n1, "load", model=flag(layers), room=True)
+        await script.answered(n2, layers)
+        await trio.sleep(10.0)
+    await script.until(lambda: (script.room.replicas(5), script.room.replicas(6)) == (1, 2))
+    await script.answered(n1, 5)  # a request makes no default
+    await administer(n1, "load", model=flag(30), room=True)  # nor does a model that is too large
+    await trio.sleep(5.0)
+    assert await defaults() == {"hash:6"}
+    await n2.kill(power=True)
+    script._start(n2)
+    await trio.sleep(10.0)
+    assert await defaults() == {"hash:6"}
+    await administer(n2, "load", model=flag(5), room=True)
+    assert await defaults() == {"hash:5"}
+    await administer(n2, "load", model=flag(1), room=False)
+    assert await defaults() == {"hash:5", "hash:1"}
+
+
+@story
+async def test_a_guest_loads_what_is_listed_and_adds_nothing_to_the_list(script):
+    n1, n2 = await room_of(script, 300, 300)
+    await call(n1, "/api/pull", {"model": flag(2), "stream": False})
+    pulled = (describe(LocalModel(parse_hash_model("hash:3").spec), "hash:3"),)
+    question = {"model": "hash:3", "prompt": "a", "max_tokens": 1}
+    chat = {"model": "hash:3", "messages": [{"role": "user", "content": "a"}], "max_tokens": 1, "stream": False}
+    bodies = {
+        **dict.fromkeys(("/tokenize", "/chain", "/v1/completions"), question),
+        **dict.fromkeys(("/v1/chat/completions", "/v1/messages", "/v1/messages/count_tokens", "/api/chat"), chat),
+        "/api/generate": {"model": "hash:3", "keep_alive": "5m"},
+        "/v1/embeddings": {"model": "hash:3", "input": "a"},
+    }
+    with mock.patch.object(n2.daemon.follower, "pulled", return_value=pulled):
+        await trio.sleep(2.0)
+        with mock.patch.object(type(n1.daemon.app.guards.access), "caller", return_value=Caller(Right.INFER, "guest")):
+            assert [model["id"] for model in (await call(n1, "/v1/models"))["data"]] == ["hash:2"]
+            for path, body in bodies.items():
+                try:
+                    refusal = await call(n1, path, body)  # some dialects make the error's answer themselves
+                except ModelNotFound as error:
+                    refusal = error.message
+                assert "meshd run hash:3" in str(refusal), path
+            await script.answered(n1, 2)
+        assert listed(n2) == {"hash:2"}
+        await call(n1, "/tokenize", question)
+        assert listed(n2) == {"hash:2", "hash:3"}

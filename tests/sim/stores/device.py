@@ -41,6 +41,7 @@ class Host:
         self.usage = ModelUsage(0.0)
         self.served = ServedModel()
         self.chain = SimpleNamespace(running=0)
+        self.gaps = SimpleNamespace(was_whole=True)
         self.serving = SimpleNamespace(
             run=self._serve, found=self._find, refusal="", lacking="", replica=None, warnings=(), spare=False
         )
