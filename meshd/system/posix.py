@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn
 
 assert sys.platform != "win32"  # noqa: S101  # mypy skips the rest there
 
@@ -27,6 +27,7 @@ __all__ = [
     "descendants",
     "discard_pages",
     "execute",
+    "extend_sparse",
     "flush",
     "is_admin",
     "is_private",
@@ -77,6 +78,11 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 def open_movable(path: str, flags: int) -> int:
     """An ``opener`` for a file that is renamed or removed while it is open."""
     return os.open(path, flags, 0o666)
+
+
+def extend_sparse(file: BinaryIO, size: int) -> None:
+    """Lengthen a file to ``size`` by a hole, which takes no room on the disk."""
+    file.truncate(size)
 
 
 def flush(path: Path) -> None:

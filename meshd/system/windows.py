@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from ctypes import wintypes
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn
 
 import psutil
 
@@ -31,6 +31,7 @@ __all__ = [
     "descendants",
     "discard_pages",
     "execute",
+    "extend_sparse",
     "flush",
     "is_admin",
     "is_private",
@@ -74,6 +75,7 @@ def _checked(result: int) -> int:
 _LOCKFILE_FAIL_IMMEDIATELY: Final = 1
 _LOCKFILE_EXCLUSIVE_LOCK: Final = 2
 _FILE_SHARE_ALL: Final = 7  # read, write and delete
+_FSCTL_SET_SPARSE: Final = 0x900C4
 _CREATE_NEW: Final = 1
 _LOCKED_BYTE: Final = 1 << 62
 _REPLACE_WAITS_S: Final = (0.01, 0.03, 0.1, 0.3, 0.6)
@@ -108,6 +110,15 @@ def open_movable(path: str, flags: int) -> int:
     creation = _CREATE_NEW if flags & os.O_EXCL else _winapi.OPEN_EXISTING
     handle = _kernel32.CreateFileW(os.fspath(path), wintypes.DWORD(access), _FILE_SHARE_ALL, None, creation, 0, None)
     return msvcrt.open_osfhandle(_checked(handle), os.O_NOINHERIT)
+
+
+def extend_sparse(file: BinaryIO, size: int) -> None:
+    """``truncate`` would write the zeros, and so would NTFS unless the file is marked. FAT has no holes, and refuses the mark."""
+    if file.seek(0, os.SEEK_END) < size:
+        handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.fileno()))
+        _kernel32.DeviceIoControl(handle, _FSCTL_SET_SPARSE, None, 0, None, 0, ctypes.byref(wintypes.DWORD()), None)
+        file.seek(size - 1)
+        file.write(b"\0")
 
 
 def flush(path: Path) -> None:

@@ -2,52 +2,73 @@
 
 from __future__ import annotations
 
+import json
 import tempfile
+from array import array
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from gguf import TokenType
 from tokenizers import AddedToken
 
+from meshd import system
 from meshd.inference.llama_engine.library import Vocabulary
 from meshd.models.gguf.writer import write_gguf
+
+_BETWEEN: Final = b"\xff"  # no UTF-8 has it
 
 
 class LibraryTokenizer:
     """The subset of `tokenizers.Tokenizer` that `Encoder` calls. Text on each side of ``splitter`` is tokenized separately.
-    Raises ModelRefused if the library does not support the vocabulary either."""
+    Raises ModelRefused if the library does not support the vocabulary either.
 
-    def __init__(self, keys: Mapping[str, Any], splitter: str) -> None:
-        self._tokens: list[str] = keys["tokenizer.ggml.tokens"][1]
-        self._ids = {token: index for index, token in reversed(list(enumerate(self._tokens)))}
-        # llama.cpp aborts at a token that stands twice, so the later one gets a name that no text has.
-        unique = [token if self._ids[token] == i else f"{splitter}{i}" for i, token in enumerate(self._tokens)]
-        given = {"general.architecture": ("STRING", "llama"), **keys, "tokenizer.ggml.tokens": ("STRING", unique)}
+    ``keys`` is emptied before the library loads its own copy: as Python's objects, Gemma 4's take 100 MB.
+    """
+
+    def __init__(self, keys: dict[str, Any], splitter: str) -> None:
+        self._splitter = splitter
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "vocabulary.gguf"
-            write_gguf(path, given, [], lambda _part: None)
+            special = self._write(keys, path)
+            keys.clear()
+            system.trim_heap()
             self._model = Vocabulary(path)
-        self._splitter = splitter
-        self._added = {
-            index: AddedToken(self._tokens[index], special=kind != TokenType.USER_DEFINED)
+        self._added = {index: AddedToken(text, special=control) for index, text, control in json.loads(special)}
+
+    def _write(self, keys: Mapping[str, Any], path: Path) -> str:
+        """Write the vocabulary for the library. Returns its special tokens as JSON, as single strings would pin their pages."""
+        tokens: list[str] = keys["tokenizer.ggml.tokens"][1]
+        ids = {token: index for index, token in reversed(list(enumerate(tokens)))}
+        self._first_ids = array("I", map(ids.__getitem__, tokens))
+        self._texts = _BETWEEN.join([b"", *map(str.encode, tokens), b""])
+        # llama.cpp aborts at a token that stands twice, so the later one gets a name that no text has.
+        unique = [token if ids[token] == i else f"{self._splitter}{i}" for i, token in enumerate(tokens)]
+        given = {"general.architecture": ("STRING", "llama"), **keys, "tokenizer.ggml.tokens": ("STRING", unique)}
+        write_gguf(path, given, [], lambda _part: None)
+        special = [
+            (index, tokens[index], kind != TokenType.USER_DEFINED)
             for index, kind in enumerate(keys.get("tokenizer.ggml.token_type", ("", ()))[1])
             if kind in (TokenType.UNKNOWN, TokenType.CONTROL, TokenType.USER_DEFINED)
-        }
+        ]
+        return json.dumps(special)
 
     def get_added_tokens_decoder(self) -> Mapping[int, Any]:
         return self._added
 
     def add_special_tokens(self, tokens: Sequence[AddedToken]) -> None:
         """Note tokens of the vocabulary that the library has made control tokens by itself."""
-        self._added.update({self._ids[token.content]: token for token in tokens})
+        for token in tokens:
+            if (index := self.token_to_id(token.content)) is not None:
+                self._added[index] = token
 
     def get_vocab_size(self) -> int:
-        return len(self._tokens)
+        return len(self._first_ids)
 
     def token_to_id(self, token: str) -> int | None:
-        return self._ids.get(token)
+        at = self._texts.find(_BETWEEN + token.encode() + _BETWEEN)
+        return self._texts.count(_BETWEEN, 0, at) if at >= 0 else None
 
     def encode(self, text: str, *, add_special_tokens: bool) -> SimpleNamespace:
         ids = [token for part in text.split(self._splitter) for token in self._model.tokenize(part)]
@@ -55,4 +76,4 @@ class LibraryTokenizer:
 
     def piece(self, token: int) -> bytes:
         """The bytes of a token. `tokenizers` has no such call."""
-        return self._model.piece(self._ids[self._tokens[token]])
+        return self._model.piece(self._first_ids[token])

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import gguf
 
+from meshd import system
 from meshd.models.gguf.tensor_types import BLOCKS
 
 _ALIGNMENT: Final = 32
@@ -68,7 +69,7 @@ def write_gguf(
                 file.write(piece)
             at += _aligned(part.size_bytes)
             progress(at / (_aligned(len(head)) + offset))
-        file.truncate(at)
+        system.extend_sparse(file, at)
 
 
 def _aligned(size: int) -> int:

@@ -52,7 +52,7 @@ class Encoder:
     """Tokenizer and end tokens of the model in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
-        config = read_config(folder / "tokenizer_config.json")
+        config = self._config = read_config(folder / "tokenizer_config.json")
         # older folders name the special tokens in a file of their own
         self._special = _named(read_config(folder / "special_tokens_map.json")) | _named(config)
         self._splitter = f"\ue000{secrets.randbelow(10**18):018d}\ue001"
@@ -271,7 +271,7 @@ def _load(folder: Path) -> Any:
     return fast
 
 
-def _of_library(keys: Mapping[str, Any], splitter: str) -> Any:
+def _of_library(keys: dict[str, Any], splitter: str) -> Any:
     from meshd.inference.llama_engine.vocabulary import LibraryTokenizer  # noqa: PLC0415  # of an extra
 
     return LibraryTokenizer(keys, splitter)

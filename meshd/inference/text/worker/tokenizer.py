@@ -44,7 +44,7 @@ class TextModel(Encoder):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         self.sampling = _sampling(folder)
-        self._sources, self._warning = _template_sources(folder), ""
+        self._sources, self._warning = _template_sources(folder, self._config), ""
         if self._of_gguf and self._sources.get("default", "") in ("", "chatml"):
             if not any(self._sources.values()):
                 self._warning = f"this model has no chat template, so ChatML is used, as llama.cpp does; {_CURE}"
@@ -153,11 +153,11 @@ class TextModel(Encoder):
         return value
 
 
-def _template_sources(folder: Path) -> dict[str, str]:
+def _template_sources(folder: Path, config: Mapping[str, Any]) -> dict[str, str]:
     """The model's templates by name. A file of its own replaces all others."""
     if (folder / TEMPLATE_FILE).is_file():
         return {"default": (folder / TEMPLATE_FILE).read_text("utf-8", "replace")}
-    source = read_config(folder / "tokenizer_config.json").get("chat_template")
+    source = config.get("chat_template")
     if source is None:
         source = read_config(folder / "chat_template.json").get("chat_template")
     if isinstance(source, list):
