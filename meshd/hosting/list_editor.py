@@ -7,6 +7,7 @@ else pulls it, and no other node ever pulls it whole.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -34,6 +35,7 @@ from meshd.sharing.fetch import Fetcher
 
 LOOK_S: Final = 0.5
 _MAX_WARNINGS: Final = 32
+_PULL_ENDS_S: Final = 30.0
 _NAME_CHARS: Final = 190  # leaves room for a dtype
 
 
@@ -259,15 +261,22 @@ class ListEditor:
         names: list[str] = []
         hint = ""
         if delete:
-            names = self._exact_names(wanted, known, candidates)
+            names = await self._exact_names(wanted, known, candidates)
             hint = deletion_hint(wanted[:200], candidates)
         elif nearest := find_model(wanted, candidates):
             names = [nearest]
         if not names:
             raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{hint or self._hint(typed)}", param="model")
+        if names[0] not in candidates:  # it is only an unfinished download
+            await trio.to_thread.run_sync(self._stock.store.remove_downloads, names[0])
+            return names[0], []
+        return names[0], await self._take_off(names, known, delete=delete)
+
+    async def _take_off(self, names: Sequence[str], known: Mapping[str, KnownModel], *, delete: bool) -> list[str]:
+        ended = [self._additions[name] for name in names if name in self._additions]
+        for addition in ended:
+            self.forget(addition)
         for name in names:
-            if name in self._additions:
-                self.forget(self._additions[name])
             if name in known:
                 self._room.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
@@ -278,7 +287,21 @@ class ListEditor:
                 if delete and (record := self._room.table.get(name)) and record.deleted and name in known:
                     await self._follower.delete(known[name])
             await self._publish()
-        return names[0], unreached
+            if delete:
+                await self._delete_downloads(names, ended)
+        return unreached
+
+    async def _delete_downloads(self, names: Sequence[str], ended: Sequence[Addition]) -> None:
+        """Delete what was downloaded here of these models, once their pulls have ended."""
+        with trio.move_on_after(_PULL_ENDS_S):
+            for addition in ended:
+                await addition.done.wait()
+        store = self._stock.store
+        unfinished = await trio.to_thread.run_sync(store.download_names)
+        pulled_as = [exact_model(addition.state.name, unfinished) for addition in ended]
+        for name in unfinished.intersection([*names, *pulled_as]):
+            with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
+                await trio.to_thread.run_sync(store.remove_downloads, name)
 
     def _removable(self, *, delete: bool) -> dict[str, KnownModel]:
         records = self._room.table.records()
@@ -287,9 +310,11 @@ class ListEditor:
         # Devices keep their layers of a model that has left the list, even if none has all of it any more.
         return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
 
-    def _exact_names(self, typed: str, known: Mapping[str, KnownModel], candidates: Sequence[str]) -> list[str]:
+    async def _exact_names(self, typed: str, known: Mapping[str, KnownModel], candidates: Sequence[str]) -> list[str]:
         """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
         deleted = [record.model.name for record in self._room.table.records() if record.deleted]
+        deleted += await trio.to_thread.run_sync(self._stock.store.removed_names)
+        candidates = [*candidates, *await trio.to_thread.run_sync(self._stock.store.download_names)]
         if (name := exact_model(typed, [*candidates, *deleted])) is not None:
             return [name] if name in candidates else []
         return names_of_digest(typed, {name: each.digest for name, each in known.items()})

@@ -243,8 +243,8 @@ class ModelStore:
 
         An unfinished download has names too, and its id.
         """
-        known = self._deletable_names()
-        name = exact_model(given, [*known, *self._registry.removed_names()])
+        known = {*self.names(), *self.download_names()}
+        name = exact_model(given, [*known, *self.removed_names()])
         if name is not None:
             return [name] if name in known else []
         return names_of_digest(given, self.digests())
@@ -263,21 +263,43 @@ class ModelStore:
             means_another = digest is not None and registry.get(name) != f"m-{digest}"
             if not names or means_another:
                 raise self.not_found(name)
+            if names[0] not in registry:
+                return self._remove_downloads(names[0])
             freed_bytes = sum(self.downloads.delete(download) for each in names for download in self.downloads_of(each))
-            if not (freed_bytes or names[0] in registry):
-                raise Conflict(f"{names[0]} is being downloaded: stop that first")
             return freed_bytes + self._unregister(names, registry)
+
+    def remove_downloads(self, name: str) -> int:
+        """`remove` only the downloads of one of `download_names`. A stored model of that name stays."""
+        with self._changing():
+            return self._remove_downloads(name)
+
+    def _remove_downloads(self, name: str) -> int:
+        downloads = self.downloads_of(name)
+        if not downloads:
+            raise self.not_found(name)
+        freed_bytes = sum(map(self.downloads.delete, downloads))
+        if not freed_bytes:
+            raise Conflict(f"{name} is being downloaded: stop that first")
+        registry = self._registry.read()
+        if name not in registry:
+            self._unregister([name], registry)
+        return freed_bytes
 
     def downloads_of(self, name: str) -> list[PartialDownload]:
         """The unfinished downloads of one of `exact_names`."""
         return [download for download in self.downloads.all() if name in (*download.names, download.id)]
 
-    def _deletable_names(self) -> set[str]:
-        return {*self.names(), *(name for download in self.downloads.all() for name in (*download.names, download.id))}
+    def download_names(self) -> set[str]:
+        """The names and ids of all unfinished downloads."""
+        return {name for download in self.downloads.all() for name in (*download.names, download.id)}
+
+    def removed_names(self) -> list[str]:
+        """See `Registry.removed_names`."""
+        return self._registry.removed_names()
 
     def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
         staying = {name: folder for name, folder in registry.items() if name not in names}
-        others = self._deletable_names() - set(names)
+        others = {*staying, *self.download_names()} - set(names)
         ambiguous = [name for name in names if spellings_of(name, others)]
         if staying == registry and not ambiguous:
             return 0

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from meshd.errors import ModelNotFound
+from meshd.errors import Conflict, ModelNotFound
 from tests.sim.stores.__main__ import YEAR_S, sequence
 from tests.sim.stores.world import play, story
 
@@ -168,6 +168,19 @@ async def test_a_deletion_takes_one_exact_name_or_digest_once_also_in_a_shared_s
     with pytest.raises(ModelNotFound):
         await desk.do(desk.editor.remove, digest, delete=True)
     assert desk.store.names() == ["poet:Q8_0"]
+
+
+@story
+async def test_an_unfinished_download_is_deleted_once_unless_it_runs(world):
+    desk, _ = await serving(world, "Poet")
+    with desk.store.downloads.running("key", "poet") as folder:
+        (folder / "model.safetensors.part").write_bytes(b"half")
+        with pytest.raises(Conflict):
+            await desk.do(desk.editor.remove, "poet", delete=True)
+    assert await desk.do(desk.editor.remove, "poet", delete=True) == ("poet", [])
+    with pytest.raises(ModelNotFound):
+        await desk.do(desk.editor.remove, "poet", delete=True)
+    assert (desk.store.names(), folder.exists()) == (["Poet"], False)
 
 
 @story
