@@ -424,7 +424,7 @@ class Launch:
 
         base = stored_name(given)
         found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})
-        local = found.gguf if found else recognise(given, known=known).local
+        local = found.gguf if found else recognise(given, known=known, room_mb=resources.room_mb).local
         resources = resources if resources.engines else self._with_engine(resources, "auto")  # it decides the format
         if found is not None and found.gguf:
             self._accept(base, True, found.size_bytes)

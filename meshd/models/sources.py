@@ -5,6 +5,7 @@ Looks at the disk, never at the network. Errors: UsageError, with the nearest th
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -20,6 +21,7 @@ from meshd.models.catalog import (
     BUILT_IN,
     CATALOG,
     GGUF_SUFFIX,
+    ListedModel,
     family_of,
     hub_names,
     listed,
@@ -61,9 +63,9 @@ class Source:
         return self.kind in ("folder", "gguf")
 
 
-def recognise(given: str, *, quantised: bool = False, known: Collection[str] = ()) -> Source:
+def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (), room_mb: float = math.inf) -> Source:
     """The source that ``given`` means. ``quantised``: a short name means its GGUF, unless it ends in ``@dtype`` or is itself
-    among the ``known`` names, which are also suggested for a typo."""
+    among the ``known`` names, which are also suggested for a typo. ``room_mb``: see `suggestion`."""
     given = user_text.unquoted(given.strip())
     text = without_host(given)
     if not given or "\0" in text:
@@ -79,7 +81,7 @@ def recognise(given: str, *, quantised: bool = False, known: Collection[str] = (
     local = None if text.lower() == BUILT_IN else _on_disk(text)
     source = local or _on_hub(text, known, quantised=quantised)
     if source is None:
-        raise UsageError(f"{given[:200]!r} cannot be pulled{suggestion(text[:200], known)}")
+        raise UsageError(f"{given[:200]!r} cannot be pulled{suggestion(text[:200], known, room_mb)}")
     return source
 
 
@@ -178,18 +180,30 @@ def _beside(path: Path) -> str:
     return near or "; check the path. On the hub a model is org/name or org/name:Q4_K_M"
 
 
-def suggestion(text: str, known: Iterable[str]) -> str:
-    """What to say after a name that means no model."""
+def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> str:
+    """What to say after a name that means no model. Of the catalog, it prefers weights of at most ``room_mb``."""
+    fitting = [row for row in CATALOG if row.gguf_mb <= room_mb]
     if sizes := sizes_of(text):
-        return f": take one of {', '.join(sizes)}, or org/name of the hub"
-    families = {family_of(row.name) for row in CATALOG}
-    return (
-        _nearest(text, [*known, *(name for row in CATALOG for name in (row.name, *row.aliases))])
-        or user_text.did_you_mean(
-            family_of(text), families, show=lambda near: " or ".join(sizes_of(near)), likeness=0.7
-        )
-        or f": {_FORMS}. {_FROM_OLLAMA}"
-    )
+        held = [row.name for row in fitting if row.name in sizes]
+        which = "" if held == sizes else f". The room has the memory for {' and '.join(held) or 'none of them'}"
+        return f": take one of {', '.join(sizes)}, or org/name of the hub{which}"
+    if near := _nearest_listed(text, known, fitting):
+        return near
+    for row in sorted(CATALOG, key=lambda row: row.gguf_mb):
+        if near := _nearest_listed(text, (), [row]):
+            return f"{near} The room is too small for it, and `meshd run` offers models that fit"
+    return f": {_FORMS}. {_FROM_OLLAMA}"
+
+
+def _nearest_listed(text: str, known: Iterable[str], rows: Collection[ListedModel]) -> str:
+    """The nearest name, else the sizes of the nearest family."""
+
+    def sizes(family: str) -> str:
+        return " or ".join(row.name for row in rows if family_of(row.name) == family)
+
+    names = [*known, *(name for row in rows for name in (row.name, *row.aliases))]
+    families = {family_of(row.name) for row in rows}
+    return _nearest(text, names) or user_text.did_you_mean(family_of(text), families, show=sizes, likeness=0.7)
 
 
 def _nearest(text: str, names: Iterable[str]) -> str:

@@ -50,6 +50,20 @@ def test_ollamas_flags_of_run(meshd):
     assert meshd("ask", "why?", "--model", "mine").out == answer
 
 
+@pytest.mark.parametrize(
+    ("name", "capacity_mb", "proposal"),
+    [
+        ("llama3", 1500, "did you mean llama3.2:1b?"),
+        ("llama3", 4000, "did you mean llama3.2?"),
+        ("llama3.2:2b", 1500, "The room has the memory for llama3.2:1b\n"),
+        ("llama3", 300, "did you mean llama3.2:1b? The room is too small"),
+    ],
+)
+def test_a_proposal_fits_the_room(meshd, monkeypatch, name, capacity_mb, proposal):
+    monkeypatch.setenv("MESHD_CAPACITY_MB", str(capacity_mb))
+    assert proposal in meshd("run", name, status=2).err
+
+
 def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     store = ModelStore.under(tmp_path / "one")
     for name, theta in (("poet", 1e4), ("other", 1e5)):
