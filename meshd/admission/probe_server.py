@@ -41,14 +41,14 @@ _PROBES: Final = "probes"  # as a tenant, so that they wait for nobody's batches
 Outcome = tuple[bytes, tuple[int, ...]]
 
 
-async def sit(engine: Engine, request: ProbeRequest) -> ProbeAnswer:
-    """Run a probe on this node's own engine."""
+async def sit(engine: Engine, request: ProbeRequest, stepped: Callable[[], None] = lambda: None) -> ProbeAnswer:
+    """Run a probe on this node's own engine. ``stepped`` is called after each step of a prompt."""
     check(engine, request)
     if engine.info.pools and isinstance(engine, Pooling):
         asks = [PoolInputs(probe_inputs(ids, COMPARED), _PROBES, probing=True) for ids in request.prompts()[1:]]
         pooled = tuple([await engine.pool(ask) for ask in asks])
         return ProbeAnswer(request.digest, request.generation, request.layers, pooled, ((0,) * COMPARED,) * len(asks))
-    paper = _Paper(engine, request)
+    paper = _Paper(engine, request, stepped)
     warm, *prompts = request.prompts()
     used, left = paper.session(), paper.session()
     try:
@@ -82,8 +82,9 @@ def check(engine: Engine, request: ProbeRequest | SpotRows) -> None:
 class _Paper:
     """The sessions of one probe."""
 
-    def __init__(self, engine: Engine, request: ProbeRequest) -> None:
+    def __init__(self, engine: Engine, request: ProbeRequest, stepped: Callable[[], None]) -> None:
         self._engine = engine
+        self._stepped = stepped
         self._layers = request.layers
         self._row_bytes = request.row_bytes
         self._name = f"probe-{next(_numbers)}"
@@ -131,7 +132,9 @@ class _Paper:
 
     async def run(self, session: SessionId, rows: bytes, step: ProbeStep) -> bytes:
         """Run one step of a prompt and return its residuals."""
-        return (await compute(self._engine, self._step(session, rows, step))).rows
+        ran = await compute(self._engine, self._step(session, rows, step))
+        self._stepped()
+        return ran.rows
 
     async def _greedy(self, session: SessionId, rows: bytes, n: int) -> tuple[int, ...]:
         start = n - COMPARED

@@ -29,7 +29,7 @@ from meshd.inference.supervisor import Loader
 from meshd.vocabulary import LayerRange, NodeId
 
 EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
-ANSWER_S: Final = 60.0  # added to the engine's measured compute time
+ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute time for all
 
 
 class ProvingLoader:
@@ -87,9 +87,13 @@ class ProvingLoader:
         cases = await trio.to_thread.run_sync(expected.cases, info.layers, info.dtype, self._rng)
         subject = Subject(self._node_id, 0, info.generation, info.layers, info.spec.digest)
         limit_s = ANSWER_S + sitting_s(info.layers, info.layer_ms_64)
+
+        def stepped() -> None:
+            stalled.deadline = trio.current_time() + limit_s
+
         try:
-            with trio.fail_after(limit_s):
-                answer = await sit(engine, request_for(subject, cases))
+            with trio.fail_after(limit_s) as stalled:
+                answer = await sit(engine, request_for(subject, cases), stepped)
         except trio.TooSlowError:
             raise EngineFailed(
                 f"layers {info.layers} did not answer this node's own probe in {limit_s:.0f} s"

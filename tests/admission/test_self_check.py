@@ -19,6 +19,7 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import compute
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import LayerRange, NodeId
 from tests.admission.room import MODEL, SPEC, FaultyStage, engine_of, run
@@ -80,6 +81,18 @@ def test_a_broken_engine_is_closed_and_said(tmp_path: Path) -> None:
         assert not node.engines[0].health().alive
 
     run(scenario)
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_an_engine_that_is_far_slower_than_it_measured_passes(tmp_path, monkeypatch):
+    async def slowly(engine, step):
+        await trio.sleep(40.0)
+        return await compute(engine, step)
+
+    monkeypatch.setattr("meshd.admission.probe_server.compute", slowly)
+    node = Node(tmp_path)
+    trio.run(node.load, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert node.told[-1] == ("proving", 1.0)
 
 
 @pytest.mark.usefixtures("inline_threads")
