@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from meshd.errors import BadFrame, Conflict
 from meshd.links.interface import Message
 from meshd.room_list.messages import MAX_LISTED, MAX_RECORDS, KnownModel, Listing, ListSync, NodeReport
+from meshd.room_list.older_nodes import for_older
 from meshd.room_list.table import ListTable
 
 
@@ -48,6 +49,33 @@ def test_tables_converge_whatever_the_clocks_and_the_order(steps, order):
     assert nodes[0].records() == nodes[1].records() == nodes[2].records()
     version = nodes[0].version
     assert (nodes[0].merge(sent[1]), nodes[0].version) == ([], version)
+
+
+@given(st.lists(STEP, max_size=30))
+def test_a_name_is_deleted_only_if_deletions_knew_of_every_other_change(steps):
+    nodes = tables(3)
+    knows = [set() for _ in nodes]
+    unanswered = {name: set() for name in "abc"}
+    for step, (at, action, name, number) in enumerate(steps):
+        if action == "send":
+            nodes[number % 3].merge(nodes[at].records())
+            knows[number % 3] |= knows[at]
+        elif isinstance(action, Listing):
+            nodes[at].put(model(name), action, wall=number)
+            knows[at].add(step)
+            unanswered[name] -= knows[at]
+            if action is not Listing.DELETED:
+                unanswered[name].add(step)
+    for node in nodes:
+        nodes[0].merge(node.records())
+    assert all(record.deleted == (not unanswered[record.model.name]) for record in nodes[0].records())
+
+
+def test_an_older_newcomer_with_the_files_gets_a_record_that_outranks_the_deletion():
+    (table,) = tables(1)
+    table.put(model("a"), Listing.DELETED, wall=7)
+    (shown,) = for_older(table, "f" * 32, NodeReport(pulled=(model("a"),)))
+    assert (shown.listing, shown.stamp) == (Listing.UNLISTED, 8)
 
 
 def test_a_change_wins_over_all_that_its_author_saw_even_with_a_clock_in_1970():

@@ -197,6 +197,6 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
     assert listed(desk) == []
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 200))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 200))])
 def test_a_random_sequence_breaks_no_law(seed):
     play(seed, partial(sequence, seed))
