@@ -350,8 +350,8 @@ class Launch:
             [model["model"] for model in models_of(peers["self"])] if peers["self"] else [],
         )
         known = [
-            *(name for name in own if name not in listed),
-            *(name for name in listed if name in served),  # so the model is the same on every device
+            *own,  # in the order in which they answer a request that names none
+            *(name for name in listed if name in served),
             *served,
             *self._settings.models,
             *kept_models.read(self._settings),
