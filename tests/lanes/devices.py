@@ -109,7 +109,7 @@ class Device:
         began = time.monotonic()
         with tempfile.TemporaryFile() as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            status = subprocess.call(self.words(*command), timeout=PATIENCE_S, **streams)
+            status = subprocess.call(self.words(*command), timeout=PATIENCE_S, start_new_session=True, **streams)
             output.seek(0)
             text = output.read().decode(errors="replace")
         with (self.folder / "console").open("a") as console:

@@ -1,0 +1,77 @@
+"""One room of every kind of device. Each holds the same two layers, so any can take over from any other."""
+
+from itertools import combinations
+
+import pytest
+
+from tests.lanes.devices import Device
+from tests.lanes.pi import Pi
+from tests.lanes.room import DEVICES_FIRST, TOKENS, room_of
+from tests.lanes.vulkan import vulkan_environment
+from tests.lanes.windows import Windows
+
+PROCESSORS = ("x86", "pi4", "pi5", "windows")
+
+
+@pytest.fixture(scope="module")
+def room(tmp_path_factory):
+    devices = [Device("x86"), Pi(4), Pi(5), Windows(), Device("vulkan", vulkan_environment(), device="vulkan")]
+    with room_of(devices, tmp_path_factory.mktemp("lane"), DEVICES_FIRST) as room:
+        room.join()
+        yield room
+
+
+@pytest.fixture(scope="module")
+def arith(room):
+    announced = {device.name: room.proven(device)["arith"] for device in room.devices}
+    print(f"\narith: {announced}")
+    return announced
+
+
+@pytest.fixture(scope="module")
+def undisturbed(room):
+    """The answer with each device's layers, asked at that device."""
+    return {device.name: room.answer(device, at=device) for device in room.devices}
+
+
+def test_each_takes_requests_and_computes_its_layers(room, undisturbed):
+    assert room.proven(room.devices[-1])["device"] != "cpu"
+    for device in room.devices:
+        answer = undisturbed[device.name]
+        assert [stage["name"] for stage in answer.final["route"]] == room.route(device)
+        assert len(answer.tokens) == TOKENS
+
+
+def bits(answer):
+    """A logit shows any difference in the last bits of the layers before it, long before a token does."""
+    return answer.final["logit"], answer.tokens
+
+
+def test_devices_that_announce_one_arith_compute_the_same_bits(arith, undisturbed):
+    print({name: bits(answer)[0] for name, answer in undisturbed.items()})
+    for one, other in combinations(arith, 2):
+        if arith[one] == arith[other]:
+            assert bits(undisturbed[one]) == bits(undisturbed[other]), (one, other)
+
+
+def test_each_is_killed_once_and_the_answer_goes_on(room, arith, undisturbed):
+    x86 = room.devices[0]
+    for device in room.devices:
+        answer = room.answer(device, strike=device.power_off)
+        takeovers = answer.final["recoveries"]
+        print(device.name, takeovers)
+        assert len(answer.tokens) == TOKENS
+        assert takeovers[0]["from"] == device.name
+        if all(takeover["exact"] for takeover in takeovers):
+            assert answer.tokens == undisturbed[device.name].tokens
+        successor = answer.final["route"][0]["name"]
+        assert all(takeover["exact"] for takeover in takeovers) == (arith[successor] == arith[device.name])
+        if device is x86:  # so that the last one has a successor too
+            x86.power_on()
+            x86.meshd("restart")
+            room.proven(x86)
+
+
+def test_all_processors_announce_one_arith(arith):
+    assert len({arith[name] for name in PROCESSORS}) == 1
+    assert arith["vulkan"] != arith["x86"]
