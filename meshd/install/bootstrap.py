@@ -100,7 +100,8 @@ def pip(
 
     Raises InstallFailed with ``failure`` and the cause.
     """
-    runner = [python, "-I", "-m", "pip"] if isinstance(python, Path) else python
+    # Into a pipe Windows' Python writes its code page, and pip crashes at a path with other characters.
+    runner = [python, "-I", "-Xutf8", "-m", "pip"] if isinstance(python, Path) else python
     command = [*_as_32_bit(), *map(str, (*runner, "--no-input", "--disable-pip-version-check", *words))]
     variables = {**(_termux_variables() if is_termux() else {}), **os.environ, **(env or {})}
     began = time.monotonic()
