@@ -20,7 +20,7 @@ INLINE void accumulate_rows(Matrix c, Matrix a, Matrix b, int64_t depth, int fre
     floats sums[QUERIES][VECTORS];
     UNROLL for (int r = 0; r < n; r++)
         UNROLL for (int v = 0; v < VECTORS; v++) sums[r][v] = fresh ? (floats){0} : LOAD(floats, c.data + r * c.stride + v * LANES);
-    _Pragma("GCC unroll 2") for (int64_t k = 0; k < depth; k++)
+    UNROLL_TWICE for (int64_t k = 0; k < depth; k++)
         UNROLL for (int r = 0; r < n; r++)
             UNROLL for (int v = 0; v < VECTORS; v++)
                 sums[r][v] = fused_lanes(splat(a.data[r * a.stride + k]), LOAD(floats, b.data + k * b.stride + v * LANES), sums[r][v]);

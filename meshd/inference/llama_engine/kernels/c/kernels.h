@@ -20,6 +20,7 @@
 #define INLINE static inline __attribute__((always_inline))
 /* Before a loop: write it out, so that its arrays become registers. */
 #define UNROLL _Pragma("GCC unroll 16")
+#define UNROLL_TWICE _Pragma("GCC unroll 2")
 #define NO_UNROLL _Pragma("GCC unroll 1")
 /* Before a loop whose rounds are independent, even if its output is its input: use vectors. */
 #ifdef __clang__

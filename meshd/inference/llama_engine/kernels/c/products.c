@@ -128,19 +128,7 @@ INLINE void prefetch(const uint8_t *weights, int size) {
     UNROLL for (int at = 0; at < size; at += 64) __builtin_prefetch(weights + AHEAD_BYTES + at);
 }
 
-INLINE void unpack_span(int type, const uint8_t *block, int64_t groups, Span *restrict span) {
-    int size = format_of(type).size * LANES;
-    if (format_of(type).values == GROUP)
-        NO_UNROLL for (int64_t group = 0; group < groups; group++, block += size) {
-            prefetch(block, size);
-            UNROLL for (int k = 0; k < 8; k++) span->weights[8 * group + k] = unpack(type, block, 0, k);
-            span->scales[group] = block_scale(type, block);
-        }
-    if (format_of(type).values != SPAN) return;
-    NO_UNROLL for (uint32_t two = 0; two < 4; two++) {
-        prefetch(block + two * size / 4, size / 4);
-        UNROLL for (int k = 0; k < 16; k++) span->weights[16 * two + k] = unpack(type, block, 2 * two + k / 8u, k % 8);
-    }
+INLINE void unpack_scales(int type, const uint8_t *block, Span *restrict span) {
     UNROLL for (int part = 0; part < parts_in(type); part++) span->part_scales[part] = as_scale(scale_of(type, block, part, 0));
     UNROLL for (int part = 0; part < parts_in(type); part += 2) {
         words even = (words)scale_of(type, block, part, has_minimums(type));
@@ -149,6 +137,24 @@ INLINE void unpack_span(int type, const uint8_t *block, int64_t groups, Span *re
     }
     span->scales[0] = block_scale(type, block);
     if (has_minimums(type)) span->minimum_scale = -from_halves(block + 2 * LANES);
+}
+
+/* Unpack a span's `group` to `weights`, and a block of 32's scale to `scale`. */
+INLINE void unpack_group(int type, const uint8_t *packed, uint32_t group, words *restrict weights, floats *restrict scale) {
+    int size = (int)bytes_in(type, SPAN) * LANES / 8, is_block = format_of(type).values == GROUP;
+    const uint8_t *part = packed + group * size;
+    prefetch(part, size);
+    UNROLL for (int k = 0; k < 8; k++) weights[k] = is_block ? unpack(type, part, 0, k) : unpack(type, packed, group, k);
+    if (is_block) *scale = block_scale(type, part);
+}
+
+INLINE void unpack_span(int type, const uint8_t *packed, int64_t groups, Span *restrict span) {
+    if (format_of(type).values == GROUP)
+        NO_UNROLL for (uint32_t group = 0; group < groups; group++) unpack_group(type, packed, group, span->weights + 8 * group, span->scales + group);
+    if (format_of(type).values == SPAN) {
+        UNROLL_TWICE for (uint32_t group = 0; group < 8; group++) unpack_group(type, packed, group, span->weights + 8 * group, NULL);
+        unpack_scales(type, packed, span);
+    }
 }
 
 /* ---- Inputs ----
@@ -238,23 +244,25 @@ KERNEL(quantize) {
 /* ---- A span times `n` rows. Each adds its products to `out`. ---- */
 
 /* Add the products of one group to `sums`. Its halves have the `scales`. A partial sum takes so many `dots`. */
-INLINE void add_group(const Span *span, int64_t group, const ints scales[2], const Input *x, int n, int dots, ints *sums) {
+INLINE void add_group(const words weights[8], int64_t group, const ints scales[2], const Input *x, int n, int dots, ints *sums) {
     ints parts[ROWS];
     UNROLL for (int k = 0; k < 8; k++)
         UNROLL for (int r = 0; r < n; r++) {
-            parts[r] = dot(k % dots ? parts[r] : (ints){0}, span->weights[8 * group + k], x[r].bytes + GROUP * group, k, dots);
+            parts[r] = dot(k % dots ? parts[r] : (ints){0}, weights[k], x[r].bytes + GROUP * group, k, dots);
             if ((k + 1) % dots == 0) sums[r] = add_part(sums[r], parts[r], scales[k / 4]);
         }
 }
 
-INLINE void add_block_of_256(int type, const Span *span, const Input *x, int n, int dots, floats *out) {
-    ints sums[ROWS], offsets[ROWS];
-    UNROLL for (int r = 0; r < n; r++) sums[r] = offsets[r] = (ints){0};
-    NO_UNROLL for (int64_t group = 0; group < SPAN / GROUP; group++) {
-        int64_t first = group * parts_in(type) / 8;
-        ints halves[2] = {span->part_scales[first], span->part_scales[first + (dots < 8 && type == Q6_K)]};
-        add_group(span, group, halves, x, n, dots, sums);
-    }
+INLINE void add_group_of_256(int type, const Span *span, const words weights[8], int64_t group, const Input *x, int n, int dots, ints *sums) {
+    int64_t first = group * parts_in(type) / 8;
+    ints halves[2] = {span->part_scales[first], span->part_scales[first + (dots < 8 && type == Q6_K)]};
+    add_group(weights, group, halves, x, n, dots, sums);
+}
+
+/* Minimums and biases are the same for a whole part, so they multiply the sum of its inputs. */
+INLINE void finish_block_of_256(int type, const Span *span, const ints *sums, const Input *x, int n, floats *out) {
+    ints offsets[ROWS];
+    UNROLL for (int r = 0; r < n; r++) offsets[r] = (ints){0};
     NO_UNROLL for (int64_t pair = 0; pair < parts_in(type) / 2; pair++)
         UNROLL for (int r = 0; r < n; r++) offsets[r] = add_pairs(offsets[r], span->pairs[pair], x[r].sums + 2 * pair);
     if (has_minimums(type))
@@ -267,16 +275,48 @@ INLINE void add_block_of_256(int type, const Span *span, const Input *x, int n, 
             out[r] = fused_lanes(to_floats(sums[r] - offsets[r] * bias_of(type)), span->scales[0] * x[r].scales[0], out[r]);
 }
 
+INLINE void add_block_of_256(int type, const Span *span, const Input *x, int n, int dots, floats *out) {
+    ints sums[ROWS];
+    UNROLL for (int r = 0; r < n; r++) sums[r] = (ints){0};
+    NO_UNROLL for (int64_t group = 0; group < 8; group++) add_group_of_256(type, span, span->weights + 8 * group, group, x, n, dots, sums);
+    finish_block_of_256(type, span, sums, x, n, out);
+}
+
+INLINE void add_block_of_32(const words weights[8], floats scale, int64_t group, const Input *x, int n, int dots, floats *out) {
+    ints sums[ROWS], one = as_scale((ints){0} + 1), ones[2] = {one, one};
+    UNROLL for (int r = 0; r < n; r++) sums[r] = (ints){0} + x[r].unbias[group];
+    add_group(weights, group, ones, x, n, dots, sums);
+    UNROLL for (int r = 0; r < n; r++) out[r] = fused_lanes(to_floats(sums[r]), scale * x[r].scales[group], out[r]);
+}
+
 INLINE void add_blocks_of_32(const Span *span, int64_t groups, const Input *x, int n, int dots, floats *out) {
     floats totals[ROWS];
     UNROLL for (int r = 0; r < n; r++) totals[r] = out[r];
-    NO_UNROLL for (int64_t group = 0; group < groups; group++) {
-        ints sums[ROWS], one = as_scale((ints){0} + 1), ones[2] = {one, one};
-        UNROLL for (int r = 0; r < n; r++) sums[r] = (ints){0} + x[r].unbias[group];
-        add_group(span, group, ones, x, n, dots, sums);
-        UNROLL for (int r = 0; r < n; r++) totals[r] = fused_lanes(to_floats(sums[r]), span->scales[group] * x[r].scales[group], totals[r]);
-    }
+    NO_UNROLL for (int64_t group = 0; group < groups; group++) add_block_of_32(span->weights + 8 * group, span->scales[group], group, x, n, dots, totals);
     UNROLL for (int r = 0; r < n; r++) out[r] = totals[r];
+}
+
+INLINE int dots_for(int type) { return (int)smaller(dots_in_a_part(bits_in(type)), 64 / parts_in(type)); }
+
+/* A single row uses each group once, so the weights go from the memory to the product without a stop in the span. */
+INLINE void add_to_one_row(int type, const uint8_t *packed, int64_t groups, const Input *x, Span *restrict span, floats *out) {
+    words weights[8];
+    floats scale, total = *out;
+    if (format_of(type).values == GROUP)
+        NO_UNROLL for (uint32_t group = 0; group < groups; group++) {
+            unpack_group(type, packed, group, weights, &scale);
+            add_block_of_32(weights, scale, group, x, 1, dots_for(type), &total);
+        }
+    if (format_of(type).values == SPAN) {
+        ints sum = {0};
+        unpack_scales(type, packed, span);
+        UNROLL_TWICE for (uint32_t group = 0; group < 8; group++) {
+            unpack_group(type, packed, group, weights, NULL);
+            add_group_of_256(type, span, weights, group, x, 1, dots_for(type), &sum);
+        }
+        finish_block_of_256(type, span, &sum, x, 1, &total);
+    }
+    *out = total;
 }
 
 /* Weights that are floats need no unpacking. */
@@ -293,21 +333,25 @@ INLINE void add_floats(int type, const uint8_t *weights, int64_t count, const fl
     }
 }
 
-/* Runs `statement` for `n` rows from row `r` on, until all `rows` are done. Each value of `n` gets its own code. The last rows may
- * be one too many: that one reads what follows in the scratch, and its result is not used. */
+/* Runs `statement` for `n` rows from row `r` on, until all `rows` are done. Each value of `n` gets its own code. The last `n`
+ * may be one too many: that row reads what follows in the scratch, and its result is not used. */
 #define IN_REGISTERS(rows, statement) \
     NO_UNROLL for (int64_t r = 0; r < (rows);) { \
         if (ROWS > 4 && (rows) - r >= 7) { enum { n = ROWS }; statement; r += n; } \
         else if ((rows) - r >= 3) { enum { n = 4 }; statement; r += n; } \
-        else { enum { n = 1 }; statement; r += n; } \
+        else { enum { n = 2 }; statement; r += n; } \
     }
 
 static void multiply_span(int type, const uint8_t *weights, int64_t count, const Input *x, int64_t rows, Workspace *space) {
     Span *span = &space->span;
     floats *out = space->results;
     int64_t groups = count / GROUP;
+    if (rows == 1 && format_of(type).values > 1) {
+        WITH_TYPE(type, add_to_one_row, weights, groups, x, span, out)
+        return;
+    }
     WITH_TYPE(type, unpack_span, weights, groups, span)
-    int dots = (int)smaller(dots_in_a_part(bits_in(type)), 64 / parts_in(type));
+    int dots = dots_for(type);
 #define OF_256(DOTS) if (dots == (DOTS)) { IN_REGISTERS(rows, add_block_of_256(type, span, x + r, n, DOTS, out + r)) return; }
 #define OF_32(DOTS) if (dots == (DOTS)) { IN_REGISTERS(rows, add_blocks_of_32(span, groups, x + r, n, DOTS, out + r)) return; }
     if (format_of(type).values == SPAN) {
