@@ -3,8 +3,9 @@
 ``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. It has the server, and meshd computes with its libraries. The
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
-``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, or GGUF files.
-``SERVER_PARTS`` (stream,turns,tools,thinking,clients,long,start), ``SERVER_ROUNDS`` (3), ``SERVER_TURNS`` (10).
+``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, GGUF files, or
+``experts`` for a random model in Qwen3.6's shapes. ``SERVER_PARTS`` (stream,drafts,cold,turns,tools,thinking,clients,long,start),
+``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10). Only the part ``drafts`` guesses: SmolLM2-135M for the 1.7B, in both programs.
 """
 
 import itertools
@@ -23,16 +24,32 @@ import httpx
 from benchmarks import Recorder, _llama_server
 from benchmarks._clients import Streamed, rate
 from benchmarks._gguf_file import pulled, quantised, with_template
+from benchmarks._random_experts import random_experts
 from benchmarks.gguf import FOLDER, smollm2
 from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
-PARTS = os.environ.get("SERVER_PARTS", "stream,turns,tools,thinking,clients,long,start").split(",")
-ROUNDS = int(os.environ.get("SERVER_ROUNDS", "3"))
+PARTS = os.environ.get("SERVER_PARTS", "stream,drafts,cold,turns,tools,thinking,clients,long,start").split(",")
+ROUNDS = int(os.environ.get("SERVER_ROUNDS", "5"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 CLIENTS = 8
+DRAFT = "135M-Q4_K_M"  # as `meshd run` fetches it
 QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
 TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
+PROSE = (
+    "Explain to a child how a bicycle's gears work.",
+    "What should I see in Lisbon in three days?",
+    "Write a letter asking my landlord to mend the heating.",
+    "Why did the Roman Empire fall?",
+    "How do I bake a simple loaf of bread?",
+)
+CODE = (
+    "Write a Python class for a stack with push, pop and peek.",
+    "Write a C function that reverses a linked list.",
+    "Write a Python script that counts the words of a file.",
+    "Write a Python function that merges two sorted lists, with tests.",
+    "Write a JavaScript function that counts the words in a string.",
+)
 PAUSE_S = 5.0
 # As Qwen's: the open turn gets a thought, and history has none, so every answer moves. SmolLM2 would repeat a <think> for ever.
 THINKING = (
@@ -64,13 +81,21 @@ def run():
     if not _llama_server.FOLDER:
         raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
     os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
-    FOLDER.mkdir(exist_ok=True)
     for name in MODELS:
-        size, _, kind = name.partition("-")
-        file = Path(name) if name.endswith(".gguf") else quantised(smollm2(size), FOLDER, kind)
-        bench = Bench(file)
+        bench = Bench(file_of(name))
         for part in PARTS:
             getattr(bench, part)()
+
+
+def file_of(name):
+    """The GGUF for one of ``SERVER_MODELS``."""
+    if name.endswith(".gguf"):
+        return Path(name)
+    FOLDER.mkdir(exist_ok=True)
+    if name == "experts":
+        return random_experts(FOLDER, file_of(DRAFT))
+    size, _, kind = name.partition("-")
+    return quantised(smollm2(size), FOLDER, kind)
 
 
 class Bench:
@@ -79,8 +104,8 @@ class Bench:
         self.row = partial(Recorder("server").row, model=self.model.name)
 
     @contextmanager
-    def node(self, model=None):
-        with LocalRoom((model or self.model).name, store=self.model.path.parent) as room:
+    def node(self, model=None, draft="off"):
+        with LocalRoom((model or self.model).name, store=self.model.path.parent, common=["--draft", draft]) as room:
             yield partial(chat, _llama_server.wait_for(room.add("n1").url, "/readyz"))
 
     @contextmanager
@@ -125,8 +150,34 @@ class Bench:
         with self.both() as lanes:
             for temperature in (0.0, 0.7):
                 speed = partial(_speed, temperature=temperature)
-                self.compare(f"one stream at {temperature}, tokens/s", lanes, speed, 2 * ROUNDS + 1)
+                self.compare(f"one stream at {temperature}, tokens/s", lanes, speed)
             self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
+
+    def drafts(self):
+        """Against the server alone, and with the same draft model."""
+        if "1.7B" not in self.model.name:
+            return
+        small = file_of(DRAFT)
+        pulled(small)
+        guessing = ("--spec-type", "draft-simple", "--model-draft", small)
+        with self.node(draft="auto") as ours, self.server() as plain, self.server(*guessing) as drafting:
+            lanes = {"meshd": ours, "server": plain, "server_with_draft": drafting}
+            for ask in (*lanes.values(), ours, ours):  # the node loads its draft model meanwhile
+                ask(_story("a cat"), 48)
+            for kind, questions in (("prose", PROSE), ("code", CODE)):
+                self.compare(f"one stream of {kind} with a draft, tokens/s", lanes, partial(_answer_speed, questions))
+
+    def cold(self):
+        """A history of which nothing is cached."""
+
+        def read(ask, number):
+            messages = [{"role": "user", "content": f"{number} Tell me a story."}]
+            for turn in range(4):
+                messages += _asked_on(Chat(0, text=_notes(turn, 200)[0]["content"]), turn)
+            return _reading(ask(messages, 1))
+
+        with self.both() as lanes:
+            self.compare("a cold history of long answers, tokens/s", lanes, read)
 
     def layouts(self, *flags, model=None):
         """The name and the lanes of one node, and then of two stages."""
@@ -154,17 +205,8 @@ class Bench:
         self.compare(f"{what}, first token, s", lanes, talk)
 
     def turns(self):
-        """A chat, and a history of which nothing is cached."""
-
-        def cold(ask, number):
-            messages = [{"role": "user", "content": f"{number} Tell me a story."}]
-            for turn in range(4):
-                messages += _asked_on(Chat(0, text=_notes(turn, 200)[0]["content"]), turn)
-            return _reading(ask(messages, 1))
-
         for layout, lanes in self.layouts():
             self.later_turns(f"{layout}, chat", lanes, _story, _asked_on)
-            self.compare(f"{layout}, a cold history of long answers, tokens/s", lanes, cold)
 
     def tools(self):
         """A loop of calls without pauses. A program's first token is the first chunk of a call that it sends."""
@@ -225,6 +267,12 @@ class Bench:
 
 def _speed(ask, number, temperature):
     return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
+
+
+def _answer_speed(questions, ask, number):
+    """A chunk may hold several tokens here."""
+    answer = ask([{"role": "user", "content": questions[number % len(questions)]}], 96)
+    return (answer.usage["completion_tokens"] - 1) / (answer.times[-1] - answer.times[0])
 
 
 def _cached(answer):
