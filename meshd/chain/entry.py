@@ -50,11 +50,11 @@ from meshd.chain.request import (
     Tokens,
 )
 from meshd.chain.session import PENDING_S, RETRY_S, Session
-from meshd.chain.steps import ASKED_TOKENS, RESERVE_TOKENS, Unfinished, pack_ids, tenant_key
+from meshd.chain.steps import ASKED_TOKENS, RESERVE_TOKENS, Unfinished, lone_chunk_rows, pack_ids, tenant_key
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory, Roster
-from meshd.dtypes import chunk_rows_of
+from meshd.dtypes import GGUF, chunk_rows_of
 from meshd.errors import (
     Busy,
     CallerError,
@@ -169,6 +169,14 @@ def _nothing() -> None:
 
 def _prompt_hash(request: GenerationRequest, spec: ModelSpec) -> int:
     return hash((spec.digest, request.tenant, request.prompt))
+
+
+def _chunk_rows(spec: ModelSpec, directory: Directory) -> int:
+    block_rows = chunk_rows_of(spec.dtype)
+    holders = directory.holders(spec.digest)
+    if spec.dtype not in GGUF or len(holders) != 1:
+        return block_rows
+    return lone_chunk_rows(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
 
 
 def _head_layers(spec: ModelSpec) -> float:
@@ -522,7 +530,7 @@ class Entry:
             ),
             now=began,
             speculation=Speculation(drafts, self._pipelines, self._row_cost),
-            chunk_rows=chunk_rows_of(spec.dtype),
+            chunk_rows=_chunk_rows(spec, parts.roster.directory),
             context=lambda: self.context_length(spec),
         )
         parts.planner.begin(planned, began)

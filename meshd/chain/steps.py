@@ -26,6 +26,18 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
 RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
+_MOST_BLOCKS: Final = 4  # of one chunk
+_CHUNK_S: Final = 6.0  # well below `LONGEST_S`
+
+
+def lone_chunk_rows(block_rows: int, block_s: float) -> int:
+    """The rows of a prompt's chunk for a model's only node, which computes a block in ``block_s``.
+
+    No other stage waits for its rows, and no standby for a pause between them. So it gets several blocks at once, for which a
+    model with experts reads its weights only once.
+    """
+    blocks = int(_CHUNK_S / block_s) if block_s > 0.0 else 1
+    return block_rows * min(max(blocks, 1), _MOST_BLOCKS)
 
 
 @dataclass(slots=True)

@@ -73,6 +73,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         version=VERSION,
         build=stage.build,
         kernels=choice.name,
+        bulk_rows=stage.bulk_rows,
     )
 
 

@@ -188,11 +188,11 @@ class Segment:
     ) -> Array:
         """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
         ``head_only``: the rows are already the last layer's output. See `Pass` for the others."""
-        if len(rows) > self._context.rows:  # a joined picture
+        if len(rows) > self._context.rows:  # a joined picture, or several blocks at once
             self._most_rows = max(self._most_rows, len(rows) + -len(rows) % PASS_ROWS)
             self.pool.renew(self._most_rows)
             if len(rows) > self._context.rows:
-                raise Busy(f"full: no room for a picture of {len(rows)} rows")
+                raise Busy(f"full: no room for a pass of {len(rows)} rows")
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
         leave = self._result_of(end) if wanted is None else LOGITS

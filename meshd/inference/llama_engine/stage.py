@@ -18,7 +18,7 @@ from __future__ import annotations
 import platform
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -82,6 +82,7 @@ from meshd.models.spec import open_folder
 from meshd.vocabulary import MB, LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits
+_BULK_ROWS: Final = 256
 _FEWEST_CELLS: Final = 256  # the library makes no smaller pool
 _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
 _TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
@@ -274,8 +275,8 @@ class LlamaStage:
         self._sequences = Sequences(range(GONE + 1, settings.sequences - 1), self._segments.forget)
         self.layer_ms_1 = self.layer_ms_64 = 0.0
         self.deterministic = self.batch_invariant or (exact and not gpu)  # GPU kernels also depend on the pool size
-        experts = (kind for name, kind in facts.types.items() if "_exps" in name)
-        tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in experts)
+        self._expert_types = {kind for name, kind in facts.types.items() if "_exps" in name}
+        tiled = any(kind.startswith("IQ") or kind.endswith("_K") for kind in self._expert_types)
         self._precise = precise
         self._answer_rows = _ANSWER_ROWS[tiled] if self._limits_batches else PASS_ROWS
         self.pairs = self._own_graphs and not precise
@@ -296,6 +297,11 @@ class LlamaStage:
     @property
     def splits_blocks(self) -> bool:
         return self.batch_invariant and self.packs
+
+    @property
+    def bulk_rows(self) -> int:
+        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two."""
+        return _BULK_ROWS if self.batch_invariant and self._expert_types else 0
 
     @property
     def _limits_batches(self) -> bool:
@@ -440,10 +446,11 @@ class LlamaStage:
     def _passes(self, items: Sequence[Item]) -> Iterator[list[Item]]:
         """Split items into passes: one per prompt block, and small equal batches of decode rows."""
         answers = []
-        for item in items:
+        for whole in items:
+            item = yield from self._bulk_passes(whole)
             like_answers = self._precise or (self.splits_blocks and not item.spans)  # a recording repeats no row
             prompt, answer = (None, item) if like_answers else item.split()
-            while prompt is not None:
+            while prompt is not None and prompt.n:
                 block, prompt = prompt.cut(pass_end(item.spans, prompt.start, PASS_ROWS) - prompt.start)
                 if block is not None:
                     yield [block]
@@ -457,6 +464,17 @@ class LlamaStage:
                     yield from self._few_at_once([answer])
             answers = [answer for answer in answers if answer.n == 1 and self._shares_passes]
         yield from self._few_at_once(answers)
+
+    def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
+        """Yield passes of several blocks, and return the rest. A prompt's last blocks stay apart, for their checkpoints."""
+        while self.bulk_rows and not item.spans:
+            end = min(item.start + self.bulk_rows, item.start + item.n, item.prompt_len - 2 * PASS_ROWS)
+            bulk, rest = item.cut(end - end % PASS_ROWS - item.start)
+            if bulk is None:
+                break
+            yield [bulk]
+            item = rest or replace(item, start=item.start + item.n, n=0, emit=0, rows=item.rows[:0])
+        return item
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
         """Pack decode rows into the fewest passes, of equal size."""

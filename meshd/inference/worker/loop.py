@@ -82,7 +82,8 @@ class _Ahead:
 class Loop:
     """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured.
 
-    A chunk of fewer than ``fewest_rows`` would take no less time.
+    A chunk of fewer than ``fewest_rows`` would take no less time. One of ``bulk_rows`` is taken while no session decodes.
+    ``may_run_ahead`` is asked after every step that drew one token.
     """
 
     def __init__(
@@ -97,7 +98,9 @@ class Loop:
         sampler: Sampler,
         ms_64: float = 0.0,
         fewest_rows: int = 0,
+        bulk_rows: int = 0,
         copying: bool = False,
+        may_run_ahead: Callable[[], bool] = lambda: True,
     ) -> None:
         self._stage = stage
         self._answers = answers
@@ -105,6 +108,8 @@ class Loop:
         self._prefill_rows = config.prefill_rows  # the most prompt rows in one tick
         self._ms_64 = ms_64  # what 64 prompt rows take, as a moving average
         self._fewest_rows = fewest_rows
+        self._bulk_rows = bulk_rows
+        self._may_run_ahead = may_run_ahead
         self._vitals = vitals
         self._clock = clock
         self._ends = stage.num_layers  # a run that ends there draws tokens
@@ -116,7 +121,7 @@ class Loop:
         self._batcher: Batcher[int] = Batcher(
             BatchLimits(
                 max_batch=config.max_batch,
-                prefill_rows=config.prefill_rows,
+                prefill_rows=max(config.prefill_rows, bulk_rows),
                 block_rows=stage.block_rows,
                 max_queue=config.max_queue,
             )
@@ -156,6 +161,11 @@ class Loop:
                 self._withdraw(arrival.number)
             else:
                 self._accept(arrival)
+
+    def fail_all(self, error: Exception) -> None:
+        """Answer every call that waits for `work` with ``error``."""
+        for number in [*self._runs, *(call.number for call in self._stateless)]:
+            self._fail(number, error)
 
     def wait_s(self) -> float:
         """How long the batch window stays open for more steps."""
@@ -214,7 +224,8 @@ class Loop:
         step_ms = window.step_s * 1e3 if others_decode and window.step_s else None
         decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
-        slices = self._batcher.take(max(most, self._fewest_rows), decoding)
+        fewest = self._fewest_rows if others_decode else max(self._fewest_rows, self._bulk_rows)
+        slices = self._batcher.take(max(most, fewest), decoding)
         if not slices:
             return 0
         short = self._batcher.limits.short_rows
@@ -402,6 +413,8 @@ class Loop:
         """Compute the token that was just drawn, if there is nothing else to do; return the count."""
         drawn, self._drawn = self._drawn, None
         if drawn is None or not self._stage.runs_ahead or self._runs or len(self._sessions) != 1:
+            return 0
+        if not self._may_run_ahead():
             return 0
         run, position = drawn.run, drawn.run.start + 1
         session = self._sessions.get(run.session, run.layers)

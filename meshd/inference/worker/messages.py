@@ -16,6 +16,8 @@ from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
 
+GUEST: Final = "guest."
+"""Before the kind of a call for the second model in a worker's process (`guest.py`)."""
 LIBRARY_KERNELS: Final = "library"
 """As a setting and in a status: llama.cpp's kernels, and not meshd's own."""
 
@@ -74,6 +76,7 @@ class Loaded(Packed, frozen=True):
     version: str = ""  # of the library that computes
     build: str = ""  # what the library uses of this device
     kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
+    bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
 
 
@@ -93,6 +96,12 @@ class LoadProgress(Packed, frozen=True):
     KIND = "progress"
 
     part: Amount
+
+
+class Unload(Packed, frozen=True):
+    """Free a guest's memory."""
+
+    KIND = "unload"
 
 
 class Positions(Packed, frozen=True):

@@ -81,6 +81,28 @@ def test_a_row_has_the_same_bits_however_it_is_computed(builds, tmp_path, archit
     assert_stages_give(truth, folder, kernels=builds[0])
 
 
+@pytest.mark.parametrize("architecture", ["qwen3moe", "gpt-oss", "qwen35moe"])
+def test_experts_get_several_blocks_of_a_prompt_at_once(builds, tmp_path, monkeypatch, architecture):
+    ids = np.random.default_rng(5).integers(3, 100, 600)
+    with whole(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture, tied=False), tmp_path / "m"), builds[0]) as stage:
+
+        def read(rows):
+            state = stage.state(stage.layers)
+            for start in range(0, len(ids), rows):
+                some = ids[start : start + rows]
+                (last,) = stage.step(stage.layers, [Item(state, start, len(some), 1, len(ids), some)], logits=True)
+            return last, stage.reach(state, len(ids) - 8)
+
+        in_blocks, reach = read(64)
+        passes = []
+        run = stage._run
+        monkeypatch.setattr(stage, "_run", lambda *given, **how: passes.append(given[1][0].n) or run(*given, **how))
+        in_bulk, same_reach = read(256)
+    assert passes[:2] == [256, 192]
+    np.testing.assert_array_equal(in_bulk, in_blocks)
+    assert same_reach == reach >= 576  # the next turn goes on from the prompt's last block
+
+
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     place = tmp_path_factory.mktemp("llama")
