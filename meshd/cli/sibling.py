@@ -15,7 +15,7 @@ from meshd.election.budget import Footprint
 from meshd.errors import MeshdError
 from meshd.hosting.model import footprint_of, stored_sibling
 from meshd.inference.engines import ENGINES
-from meshd.models.catalog import sibling_of
+from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_model import is_hash_model
 from meshd.models.store import LocalModel, ModelStore
 
@@ -27,7 +27,9 @@ def fetch_where_it_pays(name: str, peers: Document, status: Document, store: Mod
     """
     if status.get("draft") != "auto" or status.get("offline") or not ENGINES["llama"].installed:
         return
-    if (sibling := sibling_of(name)) is None or not _has_idle_time(name, peers):
+    kernels = (status.get("engine_info") or {}).get("kernels", "")
+    pays = _has_idle_time(name, peers) or pays_on_one_processor(name, kernels)
+    if (sibling := sibling_of(name)) is None or not pays:
         return
     try:
         if stored_sibling(sibling, store):
@@ -52,7 +54,8 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
         return None
     if name != "auto":
         return footprint_of(LocalModel.stored(store.get(pull.ensure(name, state)[0].name)))
-    if devices < 2 or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
+    pays = devices > 1 or pays_on_one_processor(large.spec.name, kernels="auto")
+    if not pays or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
         return None
     if (found := stored_sibling(sibling, store)) is None:
         typer.echo(f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` counts it", err=True)

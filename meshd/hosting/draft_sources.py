@@ -3,6 +3,9 @@
 The small model takes only memory that layers leave, and gives it back when they need it. Without it, answers are merely
 slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that has no draft model of its own
 loads the one that another entry invites it to, and fetches it from its neighbours.
+
+A stage waits for the other stages, so there the small model has a process of its own that takes the idle cores. A node with all
+layers has none, and runs it in its engine's process.
 """
 
 from __future__ import annotations
@@ -30,17 +33,19 @@ from meshd.hosting import model
 from meshd.hosting.load_stage import Weights, log_worker_line
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
+from meshd.inference.engine import Engine
+from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.catalog import sibling_of
+from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.routing.splits import Guessing
 from meshd.sharing.fetch import Fetcher
-from meshd.vocabulary import MB, NodeId, Route
+from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +79,7 @@ class DraftService:
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
+        self._host: WorkerEngine | None = None  # the engine that has it, or had it last
         self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
 
     @property
@@ -143,11 +149,11 @@ class DraftService:
         return self._loaded
 
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
-        """Take the sibling as this node's draft model, once it is stored and can pay. On one processor, nothing is idle."""
+        """Take the sibling as this node's draft model, once it is stored and can pay."""
         while not self._name and (sibling := sibling_of(large.spec.name)):
-            if (
-                serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1
-            ) and not self._wanted:
+            has_idle_time = serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1
+            kernels = self._served.engine.info.kernels if self._served.engine else ""
+            if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
                 with suppress(MeshdError):  # a store that cannot be read is the served model's to report
                     self._name = found.name if (found := model.stored_sibling(sibling, self._store)) else ""
             await trio.sleep(STORE_LOOK_S)
@@ -213,10 +219,25 @@ class DraftService:
                 background=True,
                 yields=bool(self._config.yield_),
             )
-            engine = await WorkerEngine.spawn(
-                nursery, small.folder, spec, spec.whole, generation=0, log=log_worker_line, options=options
-            )
-            await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes)
+            engine: Engine
+            if host := self._host_for(spec):
+                self._host = host
+                engine = await host.host(small.folder, spec, options)
+            else:
+                engine = await WorkerEngine.spawn(
+                    nursery, small.folder, spec, spec.whole, generation=0, log=log_worker_line, options=options
+                )
+            log.info("draft model %s: loaded", self._name or self._invited_to)
+            await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
+
+    def _host_for(self, small: ModelSpec) -> WorkerEngine | None:
+        """The engine in whose process the small model is to run. After a crash there, it may be the cause, and stays out."""
+        engine = self._served.engine
+        if not isinstance(engine, WorkerEngine) or (self._host is not None and self._host.has_crashed):
+            return None
+        large = engine.info.spec
+        are_gguf = engine_of(small.dtype) is engine_of(large.dtype) is ENGINES["llama"]
+        return engine if are_gguf and engine.info.layers == large.whole else None
 
     async def _find(self) -> LocalModel:
         config = replace(self._config, model=self._name, dtype="auto")
@@ -228,10 +249,11 @@ class DraftService:
             raise ModelNotFound(f"this device does not have it; `meshd pull {self._name}` fetches it")
         return found
 
-    async def _offer(self, loaded: LocalDrafter, size_bytes: int) -> None:
+    async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
+        """Return when it is no longer wanted, or belongs into another process than that of ``host``."""
         self._loaded, self._trouble = loaded, ""
         try:
-            while self._wanted:
+            while self._wanted and self._host_for(loaded.engine.info.spec) is host:
                 if size_bytes and self._memory.left_bytes < 0:
                     raise _no_room(size_bytes)
                 if not (health := loaded.engine.health()).alive:

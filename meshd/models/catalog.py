@@ -15,6 +15,7 @@ from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
 GGUF_SUFFIX: Final = "-GGUF"
+_SIBLING_RATIO: Final = 6  # a guess then costs a sixth of a token, and pays if two of three are right
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +120,19 @@ def sibling_of(name: str) -> ListedModel | None:
     """The small model of the same family that can guess the tokens of the stored model ``name``."""
     large = row_of(name)
     return listed(large.draft) if large else None
+
+
+def pays_on_one_processor(name: str, kernels: str) -> bool:
+    """Whether its sibling makes the model ``name`` faster although they take turns. ``kernels`` is the engine's name for those.
+
+    Only meshd's own check several guesses for the price of one, and not with experts, of which each row needs others.
+    """
+    large = row_of(name)
+    small = sibling_of(name)
+    if large is None or small is None or kernels in ("", "library"):
+        return False
+    has_experts = re.search(r"-a\d+b$", large.name) is not None
+    return not has_experts and large.gguf_mb >= _SIBLING_RATIO * small.gguf_mb
 
 
 def sizes_of(given: str) -> list[str]:

@@ -42,6 +42,20 @@ def test_the_sibling_is_fetched_for_several_devices_or_a_gpu(run_with, capsys, d
     assert "fetching smollm2-135m" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("name", "kernels", "fetched"),
+    [
+        (LARGE, "avx2", ["smollm2-135m"]),
+        (LARGE, "library", []),
+        ("Qwen/Qwen3-4B-GGUF:Q4_K_M", "avx2", []),
+        ("Qwen/Qwen3-8B-GGUF:Q4_K_M", "neon", ["qwen3-0.6b"]),
+        ("Qwen/Qwen3-30B-A3B-GGUF:Q4_K_M", "avx2", []),
+    ],
+)
+def test_one_processor_fetches_it_where_guesses_and_rows_are_cheap(run_with, name, kernels, fetched):
+    assert run_with(("cpu",), name=name, engine_info={"kernels": kernels}) == fetched
+
+
 @pytest.mark.parametrize("how", [{"draft": "off"}, {"offline": True}, {"stored": [SMALL]}, {"name": "org/unknown"}])
 def test_the_sibling_is_not_fetched_in_vain(run_with, capsys, how):
     assert run_with(("cpu", "cpu"), **how) == run_with(("cpu",)) == []

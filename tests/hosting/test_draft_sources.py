@@ -7,6 +7,8 @@ import contextlib
 import json
 import os
 import signal
+from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -16,7 +18,7 @@ from meshd.cli import run
 from meshd.cli.local_room import LocalRoom
 from tests.models.tiny_gguf import tiny_gguf
 from tests.room.test_gguf import pulled
-from tests.rooms import PATIENCE_S, children, until
+from tests.rooms import PATIENCE_S, children, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 
@@ -47,6 +49,27 @@ def test_a_stored_sibling_guesses_without_any_setting(tmp_path):
             assert "draft" not in str(guessing.get("/status")["warnings"])
 
 
+def test_a_lone_node_guesses_in_its_engine_and_apart_once_that_has_crashed(tmp_path):
+    store = pulled(tiny_gguf(tmp_path / "tiny.gguf", "llama", layers=8))
+    with LocalRoom("tiny", store=store, common=["--threads", "1", "--offline"]) as room:
+        node = room.add("n1", "--draft", "tiny")
+        room.wait(timeout_s=PATIENCE_S)
+        with room.client("n1") as client:
+            want = client.post("/chain", {**ASK, "drafts": False})["tokens"]
+
+            def engines():
+                commands = {pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in children(node.process.pid)}
+                return [pid for pid, command in commands.items() if b"llama_engine\0" in command]
+
+            (engine,) = engines()
+            until(lambda: "draft model tiny: loaded" in node.log.read_text(), "the draft model is loaded")
+            assert client.post("/chain", ASK)["tokens"] == want
+            assert engines() == [engine]
+            os.kill(engine, signal.SIGKILL)
+            until(lambda: draft_process(node), "it is loaded apart")
+            assert until(partial(tried, partial(client.post, "/chain", ASK)), "an answer")["tokens"] == want
+
+
 def test_a_draft_model_is_loaded_again_after_its_death_and_a_missing_one_is_a_warning(tmp_path):
     store = pulled(tiny_gguf(tmp_path / "tiny.gguf", "llama", layers=8))
     with LocalRoom("tiny", store=store, common=["--threads", "1", "--capacity-mb", "400", "--offline"]) as room:
@@ -72,8 +95,9 @@ def test_an_entry_without_memory_has_a_stage_fetch_its_draft_model_and_guess(tmp
     pulled(tmp_path / "small.gguf")
     with LocalRoom("tiny", common=["--threads", "1", "--offline"]) as room:
         room.add("phone", "--capacity-mb", "0", "--draft", "small", "--models-dir", str(store))
-        room.add("n1", "--layers", "0..4")
-        room.wait(nodes=2, timeout_s=PATIENCE_S)
+        room.add("n1", "--layers", "0..2")
+        room.add("n2", "--layers", "2..4", "--draft", "off")
+        room.wait(nodes=3, timeout_s=PATIENCE_S)
         with room.client("phone") as client:
             want = client.post("/chain", {**ASK, "drafts": False})["tokens"]
 
@@ -85,7 +109,7 @@ def test_an_entry_without_memory_has_a_stage_fetch_its_draft_model_and_guess(tmp
             assert draft_process(room.nodes["phone"]) is None
 
 
-def test_a_plan_counts_the_stored_sibling_for_several_devices(tmp_path, capsys):
+def test_a_plan_counts_the_stored_sibling(tmp_path, capsys):
     store = pulled(tiny_gguf(tmp_path / "SmolLM2-135M-Instruct-Q8_0.gguf", "llama", layers=2))
     pulled(tiny_gguf(tmp_path / "SmolLM2-1.7B-Instruct-Q8_0.gguf", "llama", layers=2))
     (tmp_path / "meshd.toml").write_text(f"models_dir = {json.dumps(str(store))}", encoding="utf-8")
@@ -99,4 +123,5 @@ def test_a_plan_counts_the_stored_sibling_for_several_devices(tmp_path, capsys):
         return [node["draft_mb"] > 0 for node in json.loads(capsys.readouterr().out)["nodes"]]
 
     assert counted("900,20") == [True, False]
-    assert counted("900,20", "--draft", "off") + counted("900") == [False] * 3
+    assert counted("900,20", "--draft", "off") == [False, False]
+    assert counted("900") == [True]

@@ -48,7 +48,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.process import Child
 from meshd.inference.worker import messages
-from meshd.inference.worker.rpc import WorkerCaller, WorkerRpc
+from meshd.inference.worker.rpc import Answer, WorkerCaller, WorkerRpc
 from meshd.kv_budget import kv_bytes_for
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
@@ -269,6 +269,7 @@ class WorkerEngine(WorkerClient):
         self._rpc = link
         self._copied_bytes = 0  # copies of weights, which are paid from the KV budget
         self._closing = False
+        self._ended_by_itself = False
 
     @classmethod
     async def spawn(
@@ -301,32 +302,30 @@ class WorkerEngine(WorkerClient):
         except BaseException:
             child.kill()
             raise
-        info = EngineInfo(
-            spec=spec,
-            layers=layers,
-            dtype=loaded.dtype,
-            arith=loaded.arith,
-            deterministic=loaded.deterministic,
-            generation=generation,
-            layer_ms_1=loaded.layer_ms_1,
-            layer_ms_64=loaded.layer_ms_64,
-            warnings=(*options.warnings, *loaded.warnings),
-            rewinds=loaded.rewinds,
-            snapshot_bytes=loaded.snapshot_bytes,
-            layout=loaded.layout,
-            pairs=loaded.pairs,
-            pools=loaded.pools,
-            version=loaded.version,
-            build=loaded.build,
-            kernels=loaded.kernels,
-            threads=config.threads,
-            kv_tokens=loaded.kv_tokens,
-        )
-        engine = cls(child, link, info)
+        engine = cls(child, link, _info(spec, config, loaded, generation, options.warnings))
         engine._copied_bytes = min(loaded.private_bytes, config.private_budget_bytes or 0)
         if engine._copied_bytes:
             engine.resize_kv(config.kv_budget_bytes)
         return engine
+
+    async def host(self, folder: Path, spec: ModelSpec, options: WorkerOptions) -> GuestEngine:
+        """Load a whole small model into this worker's process, in place of any other. Raises as `spawn` does."""
+        config = config_for(folder, spec, spec.whole, options)
+        link = _GuestCaller(self._rpc)
+        try:
+            loaded = messages.Loaded.read_untrusted(await link.ask(config.message()))
+        except LinkLost:
+            raise EngineFailed(f"the engine worker is gone: {self._why()}") from None
+        except trio.Cancelled:
+            with contextlib.suppress(MeshdError):  # it loads all the same
+                link.call(messages.Unload().message(), _nothing)
+            raise
+        return GuestEngine(self, link, _info(spec, config, loaded, self._info.generation, ()))
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether its process has ended before it was closed."""
+        return self._ended_by_itself if self._closing else self._child.gone.is_set()
 
     @property
     def pid(self) -> int:
@@ -362,6 +361,7 @@ class WorkerEngine(WorkerClient):
         super().resize_kv(max(kv_bytes - self._copied_bytes, kv_bytes // 4))
 
     async def aclose(self) -> None:
+        self._ended_by_itself = self.has_crashed
         self._closing = True
         await self._child.aclose()
 
@@ -371,6 +371,66 @@ class WorkerEngine(WorkerClient):
 
     def _why(self) -> str:
         return "stopped" if self._closing else self._child.reason or "the link to the engine worker broke"
+
+
+class GuestEngine(WorkerClient):
+    """`Engine` for a second model in the process of another (`guest.py`). Make it with `WorkerEngine.host`."""
+
+    def __init__(self, host: WorkerEngine, link: WorkerCaller, info: EngineInfo) -> None:
+        super().__init__(link, info)
+        self._host = host
+        self._closed = False
+
+    def health(self) -> EngineHealth:
+        return EngineHealth(alive=self._alive, reason="" if self._alive else self._why())
+
+    async def aclose(self) -> None:
+        self._notify(messages.Unload())
+        self._closed = True
+
+    @property
+    def _alive(self) -> bool:
+        return not self._closed and self._host.health().alive
+
+    def _why(self) -> str:
+        return self._host.health().reason or "stopped"
+
+
+class _GuestCaller(WorkerCaller):
+    def __init__(self, host: WorkerCaller) -> None:
+        self._host = host
+
+    def call(self, message: Message, answer: Answer) -> int:
+        return self._host.call(Message(messages.GUEST + message.kind, body=message.body), answer)
+
+    def withdraw(self, number: int) -> None:
+        self._host.withdraw(number)
+
+
+def _info(
+    spec: ModelSpec, config: messages.WorkerConfig, loaded: messages.Loaded, generation: int, warnings: tuple[str, ...]
+) -> EngineInfo:
+    return EngineInfo(
+        spec=spec,
+        layers=config.layers,
+        dtype=loaded.dtype,
+        arith=loaded.arith,
+        deterministic=loaded.deterministic,
+        generation=generation,
+        layer_ms_1=loaded.layer_ms_1,
+        layer_ms_64=loaded.layer_ms_64,
+        warnings=(*warnings, *loaded.warnings),
+        rewinds=loaded.rewinds,
+        snapshot_bytes=loaded.snapshot_bytes,
+        layout=loaded.layout,
+        pairs=loaded.pairs,
+        pools=loaded.pools,
+        version=loaded.version,
+        build=loaded.build,
+        kernels=loaded.kernels,
+        threads=config.threads,
+        kv_tokens=loaded.kv_tokens,
+    )
 
 
 async def _serve(link: WorkerRpc, child: Child) -> None:

@@ -20,11 +20,12 @@ from msgspec import structs
 from meshd import device, system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
+from meshd.inference.worker.guest import Guest, HostLink
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sessions import most_tokens
-from meshd.inference.worker.stage import ProgressReporter, Stage
+from meshd.inference.worker.stage import Closeable, ProgressReporter, Stage
 from meshd.inference.worker.threads import ThreadGovernor
 
 Progress = Callable[[float], None]
@@ -42,7 +43,12 @@ def serve(arguments: list[str], load: Load) -> int:
     _prepare()
     vitals = Vitals(time.perf_counter)  # time.monotonic moves in steps of 16 ms on Windows
     # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
-    link = WorkerLink(system.worker_socket(arguments[0]), vitals.snapshot, on_end=lambda: os._exit(0))
+    link: HostLink = HostLink(
+        system.worker_socket(arguments[0]),
+        vitals,
+        lambda guest: _guest(load, structs.replace(guest, threads=threads), link, vitals),
+        on_end=lambda: os._exit(0),
+    )
     link.start()
     with contextlib.suppress(EOFError):
         call = _first_call(link)
@@ -51,7 +57,7 @@ def serve(arguments: list[str], load: Load) -> int:
             governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
             first = structs.replace(config, threads=governor.threads) if governor else config
             stage, loaded = load(first, _Progress(link, call.number))
-            loop, kv_tokens = _loop(stage, loaded, link, config, vitals)
+            loop, kv_tokens = _loop(stage, loaded, link, config, vitals, may_run_ahead=link.may_run_ahead)
             loaded = structs.replace(loaded, kv_tokens=kv_tokens)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
@@ -63,7 +69,9 @@ def serve(arguments: list[str], load: Load) -> int:
         while True:  # until the daemon is gone
             loop.turn()
             if governor and governor.record(time.monotonic(), vitals.computed_s) != threads:
-                stage.use_threads(threads := governor.threads)
+                threads = governor.threads
+                stage.use_threads(threads)
+                link.use_threads(threads)
     return 0
 
 
@@ -99,7 +107,13 @@ def _wait_for_end(link: WorkerLink) -> None:
 
 
 def _loop(
-    stage: Stage | Embedder, loaded: messages.Loaded, link: WorkerLink, config: messages.WorkerConfig, vitals: Vitals
+    stage: Stage | Embedder,
+    loaded: messages.Loaded,
+    link: WorkerLink,
+    config: messages.WorkerConfig,
+    vitals: Vitals,
+    *,
+    may_run_ahead: Callable[[], bool] = lambda: True,
 ) -> tuple[Loop | PoolingLoop, int]:
     """The loop for what was loaded, and the tokens that its budget holds."""
     if isinstance(stage, ProgressReporter):
@@ -114,13 +128,24 @@ def _loop(
         config,
         vitals,
         ms_64=loaded.layer_ms_64 * len(config.layers),
+        bulk_rows=loaded.bulk_rows,
         copying=bool(loaded.layout),
+        may_run_ahead=may_run_ahead,
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
     )
     if config.draft_head_leaves:  # loads the head, if the budget can spare its memory
         return loop, loop.resize(config.kv_budget_bytes)
     return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
+
+
+def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vitals) -> Guest:
+    """It never runs ahead: after a window's last guess, that would delay the step that checks the window."""
+    stage, loaded = load(config, lambda _part: host.advance())
+    loop, _ = _loop(stage, loaded, link, config, Vitals(time.perf_counter), may_run_ahead=lambda: False)
+    if not (isinstance(loop, Loop) and isinstance(stage, Closeable)):
+        raise EngineFailed("this model cannot be a draft model")
+    return Guest(loop, loaded, stage.use_threads, stage.close)
 
 
 class _Progress:

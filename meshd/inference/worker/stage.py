@@ -138,6 +138,13 @@ class Stage(Protocol):
         ...
 
 
+@runtime_checkable
+class Closeable(Protocol):
+    """A stage whose memory can be freed while its process goes on."""
+
+    def close(self) -> None: ...
+
+
 class PairingStage(Protocol):
     """A stage that takes part in tensor parallelism."""
 

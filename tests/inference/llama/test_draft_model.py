@@ -11,7 +11,10 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.chain.drafter import FIRST_IDS, BeginLine, LocalDrafter, left_out
 from meshd.chain.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
-from meshd.inference.engine import Sampling
+from meshd.chain.steps import pack_ids
+from meshd.errors import EngineFailed, MeshdError
+from meshd.inference.engine import Run, Sampling
+from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.sampling import draw
 from meshd.kv_budget import kv_bytes_for
@@ -24,7 +27,8 @@ PROMPT = np.random.default_rng(3).integers(3, 250, 20).tolist()
 CONTEXT = 192
 
 
-def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path):
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path, is_guest):
     source = tiny_gguf(tmp_path / "tiny.gguf")
     folder = stored(source, tmp_path / "m")
     spec = replace(read_manifest(folder).spec, context=CONTEXT)
@@ -35,6 +39,13 @@ def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_
             engine = await WorkerEngine.spawn(
                 nursery, folder, spec, spec.whole, generation=0, log=print, options=options
             )
+            host = engine
+            if is_guest:
+                with pytest.raises(MeshdError):
+                    await host.host(tmp_path / "absent", spec, options)
+                engine = await host.host(folder, spec, options)
+                own = Run("s", spec.whole, 0, len(PROMPT), 1, len(PROMPT), pack_ids(PROMPT), sampling=Sampling())
+                before = (await compute(host, own)).choices
             woken, ids = trio.Semaphore(0), list(PROMPT)
             drafter = LocalDrafter(engine, spec.vocab_size)
             drafts = DraftModel(nursery).begin(GenerationRequest(tuple(PROMPT), 20), woken.release, [drafter])
@@ -48,6 +59,12 @@ def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_
             drafts.close()
             await follows_a_long_text(source, drafter)
             await engine.aclose()
+            if is_guest:
+                with pytest.raises(EngineFailed, match="not loaded"):
+                    await compute(engine, own)
+                assert (await compute(host, own)).choices == before
+                await host.aclose()
+                assert not host.has_crashed
             nursery.cancel_scope.cancel()
 
     trio.run(main)

@@ -1,0 +1,125 @@
+"""A second, small model in a worker's process: the draft model of a node that holds all layers.
+
+Such a node has no idle cores for a process of its own, and two sets of threads would only get in each other's way. So the *guest*
+has a `Loop` of its own, which the worker's one computing thread turns while the host's loop waits for calls. The guest's calls
+travel over the same socket, and are told by the prefix of their kind. Its troubles fail only its own calls.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from msgspec import structs
+
+from meshd import system
+from meshd.errors import EngineFailed
+from meshd.inference.worker import messages
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.loop import Loop
+from meshd.inference.worker.messages import GUEST
+from meshd.links.interface import Message
+
+
+@dataclass(frozen=True, slots=True)
+class Guest:
+    """A loaded guest."""
+
+    loop: Loop
+    loaded: messages.Loaded
+    use_threads: Callable[[int], None]
+    close: Callable[[], None]
+
+
+class HostLink(WorkerLink):
+    """A link that serves a guest's calls by itself. ``load`` makes the guest, and ``vitals`` are the host's."""
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        vitals: Vitals,
+        load: Callable[[messages.WorkerConfig], Guest],
+        on_end: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(sock, vitals.snapshot, on_end)
+        self._vitals = vitals
+        self._load = load
+        self._guest: Guest | None = None
+        self._has_guessed = False  # since the host last asked
+
+    def use_threads(self, threads: int) -> None:
+        if self._guest is not None:
+            self._guest.use_threads(threads)
+
+    def may_run_ahead(self) -> bool:
+        """While the guest guesses, the next step will have its guesses, and they should not wait."""
+        has_guessed = self._has_guessed
+        self._has_guessed = False
+        return not has_guessed
+
+    def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
+        """The host's calls. The guest computes until one is there, and for one tick at least, so that neither starves."""
+        deadline = time.perf_counter() + timeout_s
+        while True:
+            is_busy = self._guest is not None and self._guest.loop.busy
+            own = self._sort(super().take(0.0 if is_busy else max(0.0, deadline - time.perf_counter())))
+            self._turn_guest()
+            if own or time.perf_counter() >= deadline:
+                return own
+
+    def _sort(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> list[WorkerCall | Withdrawn]:
+        """Give the guest its arrivals, and return the host's. A withdrawal goes to both."""
+        own: list[WorkerCall | Withdrawn] = []
+        for arrival in arrivals:
+            if isinstance(arrival, WorkerCall) and arrival.message.kind.startswith(GUEST):
+                message = Message(arrival.message.kind.removeprefix(GUEST), body=arrival.message.body)
+                self._accept(structs.replace(arrival, message=message))
+                continue
+            if isinstance(arrival, Withdrawn) and self._guest is not None:
+                self._guest.loop.receive([arrival])
+            own.append(arrival)
+        return own
+
+    def _accept(self, call: WorkerCall) -> None:
+        if call.message.kind == messages.WorkerConfig.KIND:
+            self._replace_guest(call)
+        elif call.message.kind == messages.Unload.KIND:
+            self._unload()
+            self.reply(call.number)
+        elif self._guest is None:
+            self.fail(call.number, EngineFailed("the draft model is not loaded"))
+        else:
+            self._guest.loop.receive([call])
+
+    def _replace_guest(self, call: WorkerCall) -> None:
+        self._unload()
+        self._vitals.begin()
+        try:
+            self._guest = self._load(messages.WorkerConfig.read_untrusted(call.message))
+        except Exception as error:  # noqa: BLE001  # the host serves without it
+            self.fail(call.number, for_daemon(error))
+        else:
+            self.reply(call.number, self._guest.loaded.message())
+        finally:
+            self._vitals.finish()
+
+    def _unload(self) -> None:
+        if self._guest is not None:
+            self._guest.loop.fail_all(EngineFailed("the draft model was unloaded"))
+            self._guest.close()
+            self._guest = None
+            system.trim_heap()
+
+    def _turn_guest(self) -> None:
+        if self._guest is None:
+            return
+        self._guest.loop.expire()
+        if self._guest.loop.busy:
+            self._has_guessed = True
+            self._vitals.begin()
+            try:
+                self._guest.loop.work()
+            finally:
+                self._vitals.finish()
