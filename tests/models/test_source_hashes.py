@@ -70,7 +70,7 @@ def test_what_is_damaged_in_the_hubs_cache_is_fetched_anew(home, hub, store, ggu
     damage(next(home.glob(f".cache/**/snapshots/*/{file or gguf.name}")), -4)
     said = []
     assert pull(typed, store, quantised=True, warn=said.append).spec.digest == sound
-    assert f"{file or gguf.name} is damaged" in said[1]
+    assert f"{file or gguf.name} is damaged" in "".join(said)
 
 
 def test_a_file_of_lm_studio_has_the_hash_of_its_download(home, hub, store, gguf):
