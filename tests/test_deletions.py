@@ -30,7 +30,7 @@ REASONS = {
         cli.background models.presets:1 models.pull models.registry:1 models.typed_names hosting.kept_models:1 hosting.last_range
         gossip.beacons.counter gossip.seeds identity.block_list identity.local_key identity.mesh_key identity.read_key
         invites.service:1 node.leaving:1 node.log_file:1 routing.memory upgrade.consent:1 upgrade.mailbox:2
-        room_list.service install.services.keepalive install.services.watchdog:1""",
+        room_list.service:1 install.services.keepalive install.services.watchdog:1""",
     "an environment that meshd has made, its link, or a package in it": """
         install.bootstrap:5 install.engines:4 install.failed_trials:1 install.llama:3 install.overlay:1 install.removal:4
         upgrade.builds:1 upgrade.service:1 upgrade.trial:1 fleet.device.environments:4 fleet.device.unpack""",
