@@ -125,8 +125,7 @@ if sys.platform in ("linux", "android"):
             return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
 
         def used_s(self, pid: int) -> float:
-            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            return sum(map(int, after_name[11:13])) * self._tick_s  # utime, stime
+            return system.processor_s(pid)
 
         def private_bytes(self, pid: int) -> int:
             _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_bytes().split())

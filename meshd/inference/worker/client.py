@@ -467,12 +467,15 @@ async def _load(
 
     async def count_silent_work() -> None:
         with counting:
-            while done < 0.99:
+            at_the_end_s = 0.0  # computed since the count has stood at 99 %: a worker that spins is given up
+            while at_the_end_s < _STALLED_S:
                 done_before = done
                 used_before_s = child.used_s()
                 await trio.sleep(_SILENT_STEP_S)
-                if done == done_before and child.used_s() - used_before_s >= _COMPUTES_S:
-                    advanced(done + 0.01)
+                computed_s = child.used_s() - used_before_s
+                if done == done_before and computed_s >= _COMPUTES_S:
+                    advanced(min(done + 0.01, 0.99))
+                    at_the_end_s += computed_s * (done == done_before)
 
     with trio.move_on_after(_STALLED_S) as stalled:
         nursery.start_soon(count_silent_work)
