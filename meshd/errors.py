@@ -58,7 +58,8 @@ class ContextLengthExceeded(CallerError):
     def json(self) -> dict[str, Any]:
         """Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code."""
         known_words = "The prompt is too long: it exceeds the available context size"
-        return super().json() | {"message": f"{self.message}. {known_words}"}
+        fault, cure, _ = self.message.partition(f". {self.cure}")
+        return super().json() | {"message": f"{fault}. {known_words}{cure}"}
 
 
 class GrammarFailed(CallerError):
