@@ -17,7 +17,7 @@ from meshd.config import Config
 from meshd.dtypes import SAFETENSORS
 from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
-from meshd.inference.engines import engine_of
+from meshd.inference.engines import runtime_mb_of
 from meshd.models.catalog import ListedModel, name_to_pull
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
@@ -55,7 +55,7 @@ def footprint_of(local: LocalModel) -> Footprint:
     """What the model takes of a node's memory. The rehearsal model has no processes."""
     if local.folder is None:
         return Footprint(local.spec)
-    return Footprint(local.spec, local.stride, engine_of(local.spec.dtype).runtime_mb * MB)
+    return Footprint(local.spec, local.stride, runtime_mb_of(local.spec) * MB)
 
 
 def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> LocalModel | None:

@@ -11,6 +11,7 @@ from meshd.config import Config
 from meshd.device import Gpu, Memory, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
+from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import Placement, choose, on_processor, place
 from meshd.inference.engines import ENGINES, torch_may_have_gpus
 from meshd.inference.gpu_trial import cause_in
@@ -48,6 +49,11 @@ def test_an_automatic_capacity_leaves_room_for_a_large_vocabulary(tmp_path, monk
     monkeypatch.setattr("meshd.device.memory", lambda: Memory(2000 * MB, 2000 * MB))
     assert 200 < capacity_mb(Config(device="cpu"), 32_000) - capacity_mb(Config(device="cpu"), 262_144) < 300
     assert capacity_mb(Config(device="cpu", capacity_mb=1900), 262_144) == 1900
+
+
+def test_a_further_model_pays_for_its_vocabulary(tmp_path):
+    small, large = (footprint_of(LocalModel(replace(spec(), vocab_size=n), tmp_path)) for n in (32_000, 262_144))
+    assert 200 * MB < large.worker_bytes - small.worker_bytes < 300 * MB
 
 
 def test_an_engine_without_gpus_refuses_one():

@@ -1,5 +1,6 @@
 """Trained models as GGUF files, and a large one with random weights."""
 
+import os
 import shutil
 import sys
 
@@ -14,6 +15,7 @@ from tests.lanes.cache import cached, llama_source, run
 from tests.models.tiny_gguf import TOKENS
 from tests.models.trained_gemma import gemma_file
 
+CONVERTER_NEEDS = "sentencepiece==0.2.3"
 FILES = {
     "gemma3": gemma_file,
     "gpt2": lambda: _converted("openai-community/gpt2") / "model.gguf",
@@ -42,8 +44,11 @@ def _converted(folder, repository):
     weights = checkpoint / "model.safetensors"
     if weights.exists():  # GPT-2's has its causal masks, which the converter refuses
         save_file({name: data for name, data in load_file(weights).items() if not name.endswith(".attn.bias")}, weights)
-    converter = llama_source() / "convert_hf_to_gguf.py"
-    run(sys.executable, converter, checkpoint, "--outtype", "q8_0", "--outfile", folder / "model.gguf")
+    tools = checkpoint / "tools"
+    run(sys.executable, "-m", "pip", "install", "--target", tools, CONVERTER_NEEDS)
+    options = ["--outtype", "q8_0", "--outfile", folder / "model.gguf"]
+    environment = {**os.environ, "PYTHONPATH": str(tools)}
+    run(sys.executable, llama_source() / "convert_hf_to_gguf.py", checkpoint, *options, env=environment)
     shutil.rmtree(checkpoint)
 
 
