@@ -19,9 +19,10 @@ COMPARED: Final = 4  # trailing positions: the end of the prefill and the three 
 STEPS: Final = 3
 WORST: Final = 4.0  # how far beyond the gate one prompt or position may be
 _NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their noise, Q4_K_M as Q8_0 beyond 3.1 times
+_MEASURED_FACTOR: Final = 2.0  # Gemma 3: honest ranges are within 1.2 times their drift, a doubled row is at 2.5
 _HEADROOM: Final = 1.5  # over the recorder's own worst probe, for devices that round otherwise
 _LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
-_USUAL_GATE: Final = 0.25  # only a measured noise makes a gate wider
+_WIDEST_DATED_GATE: Final = 0.25
 
 ErrorTable = Sequence[Sequence[float]]
 """The errors of the `COMPARED` rows of each prompt."""
@@ -32,21 +33,25 @@ class Noise:
     """Quantisation noise: the relative error of correct rows against float32, per layer.
 
     ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
-    GPUs round as much or less.
+    GPUs round as much or less. That of a ``dated`` qspec was measured on fewer prompts.
     """
 
     own: tuple[float, ...]
     drift: tuple[float, ...]
+    dated: bool = False
 
     def gate(self, layers: LayerRange) -> float:
         """The error that a probe of ``layers`` may show. Errors of layers are independent, so their squares add up. Some models
-        also amplify them; a range gets its share of that."""
+        also amplify them; a range gets its share of that. Others dilute them, and a range is not noisier than all layers up to
+        its end."""
         own = [max(noise, _LEAST_NOISE) for noise in self.own[: layers.end]]
         drift = self.drift[layers.end - 1]
         growth = max(0.0, drift / math.hypot(*own) - 1.0) * len(layers) / layers.end
         estimated = _NOISE_FACTOR * math.hypot(*own[layers.start :]) * (1.0 + growth)
-        measured = _NOISE_FACTOR * max(drift, *own[layers.start :])
-        return min(estimated, max(_USUAL_GATE, measured))
+        if self.dated:
+            return min(estimated, _WIDEST_DATED_GATE)
+        measured = _MEASURED_FACTOR * max(drift, *own[layers.start :])
+        return min(estimated, max(measured, _NOISE_FACTOR * _LEAST_NOISE * math.sqrt(len(layers))))
 
 
 def probe_errors(table: ErrorTable) -> tuple[float, float]:
@@ -59,4 +64,4 @@ def probe_errors(table: ErrorTable) -> tuple[float, float]:
 def least_noise(table: ErrorTable) -> float:
     """The noise at which a node with these errors passes with every choice of prompts, and has room to spare."""
     probes = map(probe_errors, combinations(table, PROMPTS))
-    return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _NOISE_FACTOR
+    return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR

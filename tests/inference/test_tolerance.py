@@ -22,7 +22,8 @@ def test_a_recorder_passes_with_every_choice_of_prompts(layers):
                 assert max(middle, worst / WORST) <= gate
 
 
-def test_only_a_measured_noise_opens_the_gate_beyond_a_quarter():
+def test_the_measured_drift_bounds_the_gate_unless_the_qspec_is_dated():
     layers = LayerRange(0, 100)
-    assert Noise((0.02,) * 100, (0.05,) * 100).gate(layers) == 0.25
-    assert Noise((0.02,) * 100, (0.2,) * 100).gate(layers) == 0.5
+    assert Noise((0.02,) * 100, (0.05,) * 100).gate(layers) == 0.1
+    assert Noise((0.02,) * 100, (0.2,) * 100).gate(layers) == 0.4
+    assert Noise((0.02,) * 100, (0.2,) * 100, dated=True).gate(layers) == 0.25

@@ -5,10 +5,12 @@ Gemma 3 has 262,144 tokens and needs its begin token, GPT-2 is surveyed, and Smo
 
 import functools
 import json
+import re
 import resource
 import shutil
 import threading
 from collections import Counter
+from pathlib import Path
 
 import anthropic
 import numpy as np
@@ -126,8 +128,14 @@ def test_a_faulty_qspec_of_a_released_version_is_replaced_and_that_version_uses_
         )
 
 
+def mapped_bytes(pid, model):
+    """The pages of the model's files that a process has in memory."""
+    pattern = rf"{re.escape(model.path.name)}/.*?Rss: +(\d+) kB"
+    return 1024 * sum(map(int, re.findall(pattern, Path(f"/proc/{pid}/smaps").read_text(), re.DOTALL)))
+
+
 def test_gemma_answers_by_a_schema_in_a_gigabyte(pulled):
-    """The peak counts the private memory of all processes. Gemma's weights are mapped, and its keys and values are few."""
+    """The peak counts the private memory of all processes, and the weights that they map. The few keys and values count too."""
     model = pulled("gemma3")
     schema = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
     peaks = Counter()
@@ -150,13 +158,15 @@ def test_gemma_answers_by_a_schema_in_a_gigabyte(pulled):
                 question = {"messages": [{"role": "user", "content": "The capital of France?"}], "max_tokens": 30}
                 answer = client.post("/v1/chat/completions", {**question, "response_format": form})
                 capacity_mb = client.get("/mesh/peers")["self"]["capacity_mb"]
+            mapped_mb = sum(mapped_bytes(pid, model) for pid in system.descendants(node.process.pid)) // MB
         finally:
             done.set()
             watcher.join()
-    print(f"capacity {capacity_mb} MB; peaks {dict(peaks)}")
+    beyond_mb = peaks["all"] + mapped_mb - model.spec.weight_bytes(model.spec.whole) // MB
+    print(f"capacity {capacity_mb} MB, {beyond_mb} MB beyond the weights, {mapped_mb} MB mapped; peaks {dict(peaks)}")
     assert json.loads(answer["choices"][0]["message"]["content"])["city"] in ("Paris", "Rome")
-    assert peaks["all"] <= 450
-    assert capacity_mb + peaks["all"] <= 1024
+    assert beyond_mb <= 450
+    assert capacity_mb + beyond_mb <= 1024
 
 
 def test_a_large_model_with_experts_is_written_once(tmp_path):
