@@ -133,7 +133,8 @@ class SelfTest:
         gpu = "" if report.kind == "processor" else report.name
         if gpu and self._kind.gpu_trial:
             threads = self._config.threads or device.cores()
-            report.speedup = round(await placement.tried(self._kind.gpu_trial, gpu, threads), 2)
+            speedup = await placement.tried(self._kind.gpu_trial, gpu, threads)
+            report.speedup = float(f"{speedup:.2g}")
         async with trio.open_nursery() as nursery:
             try:
                 await _Exercise(await self._proven_engine(nursery, gpu), self._expected).fill(report)
