@@ -187,6 +187,39 @@ FORMULAS = {  # Markdown -> the text that is shown, with its formulas in braces
 }
 
 
+ENDLESS = [
+    r"$$\begin{alignat}{999999999}a\end{alignat}$$",
+    r"$$\begin{align\char97 t}{1e9}a\end{alignat}$$",
+    "$$\\def\\a{" + "x" * 1800 + "}" + "\\a" * 990 + "$$",
+    "$" + r"\llap{" * 30 + "x" + "}" * 30 + "$",
+    "$$" + r"\sqrt{" * 100 + "x" + "}" * 100 + "$$",
+    "a" + "\u0301" * 140_000,
+    "|a\n|-\n" + "|a\n" * 20_000,
+    "\u05d0a " * 40_000,
+]
+
+
+def test_no_text_makes_endless_work(page):
+    texts = json.dumps([*ENDLESS, r"$$\begin{alignat}{2}a&=\llap{b}\end{alignat}$$"])
+    drawn = page.js(f"""import('/dashboard/markdown.js').then(({{ markdown }}) => {texts}.map(markdown).map(
+      ([block]) => [block.querySelectorAll('math').length, block.querySelectorAll('td').length, block.textContent.length]))""")
+    assert [formulas for formulas, _, _ in drawn] == [0] * len(ENDLESS) + [1]
+    assert (drawn[5][2], drawn[6][1], drawn[7][2]) == (31, 0, 4000)
+
+
+def test_a_chat_whose_drawing_never_ended_is_not_reopened_but_can_be_read(browser, url, page, rig):
+    rig.chain.ids = (*b"**bold**", EOS)
+    ask(page, "go")
+    page.js("Storage.prototype.removeItem = () => {}")  # as if no drawing of this tab came to its end
+    page.js("import('/dashboard/chat.js').then(({ drawTurns }) => drawTurns())")
+    again = browser.page(url, fresh=False)
+    shows(again, "body", "could not be drawn")
+    assert again.js("document.querySelectorAll('.turn').length") == 0
+    again.click("#history-list .menu-item")
+    shows(again, ANSWER, "**bold**")
+    again.close()
+
+
 def test_a_formula_takes_no_text_with_it(page):
     shown = page.js(f"""import('/dashboard/markdown.js').then(({{ markdown }}) => {json.dumps(list(FORMULAS))}.map((text) => {{
       const box = document.createElement('div');

@@ -16,7 +16,7 @@ import {
   titleOf,
 } from "./history.js";
 import { settings } from "./settings.js";
-import { load, save } from "./storage.js";
+import { load, names, remove, save } from "./storage.js";
 import { fillTurn, isSendKey, makeTurn } from "./turn.js";
 import { withCorrection, withRetry, withVersion } from "./versions.js";
 import { announce, toast, tool } from "./widgets.js";
@@ -24,6 +24,10 @@ import { announce, toast, tool } from "./widgets.js";
 const DRAW_MS = 50;
 const NEAR_END_PX = 40;
 const running = new Map(); // chat -> AbortController
+// A chat has this mark in the storage while it is drawn. One that still has it when the page opens has hung a page before.
+const DRAWING = "drawing.";
+const stuck = new Set(names(DRAWING).map((name) => name.slice(DRAWING.length)));
+let drawingMs = 0; // of the latest drawing
 let chat = newChat();
 let models = null;
 let arrived = null; // the chat that a link brought
@@ -52,7 +56,9 @@ export function startChat(picker, carried) {
   $("history-search").addEventListener("input", drawList);
   // A phone may end a hidden tab without another event.
   document.addEventListener("visibilitychange", () => [...running.keys()].forEach((each) => store(each)));
-  open(chatById(carried?.id ?? load("open")) ?? chat);
+  const last = chatById(carried?.id ?? load("open")) ?? chat;
+  if (stuck.has(last.id)) toast("The last chat could not be drawn. Open it from the list to see it as plain text.");
+  open(stuck.has(last.id) ? chat : last);
 }
 
 const isNewer = ({ id, updated }) => updated > (chatById(id)?.updated ?? -1);
@@ -207,11 +213,13 @@ function startScrolling() {
   for (const each of [pane, $("chat-log")]) observer.observe(each);
 }
 
+// An answer that is slow to draw is drawn less often, so that the page still responds.
 function drawSoon() {
-  drawTimer ??= setTimeout(() => {
+  const draw = () => {
     drawTimer = null;
     drawTurns();
-  }, DRAW_MS);
+  };
+  drawTimer ??= setTimeout(draw, Math.max(DRAW_MS, 2 * drawingMs));
 }
 
 export function drawTurns() {
@@ -224,8 +232,15 @@ export function drawTurns() {
       },
     });
   $("chat-log").dataset.running = running.has(chat);
-  const fill = (item, index) => fillTurn(item, chat.turns[index], running.has(chat) && index === chat.turns.length - 1);
+  const isPlain = stuck.has(chat.id);
+  const isRunning = (index) => running.has(chat) && index === chat.turns.length - 1;
+  const fill = (item, index) => fillTurn(item, chat.turns[index], isRunning(index), isPlain);
+  const began = performance.now();
+  save(DRAWING + chat.id, true);
   keyed($("chat-log"), [...chat.turns.keys()], (index) => `${chat.id} ${index}`, make, fill);
+  $("chat-log").getBoundingClientRect(); // the layout is a part of the drawing
+  if (!isPlain) remove(DRAWING + chat.id);
+  drawingMs = performance.now() - began;
 }
 
 function drawAll() {
@@ -275,6 +290,7 @@ function discard(unwanted) {
   if (!confirm(`Delete “${titleOf(unwanted)}”?`)) return;
   running.get(unwanted)?.abort();
   deleteChat(unwanted);
+  remove(DRAWING + unwanted.id);
   if (unwanted.id === chat.id) chat = newChat();
   drawAll();
   $("chat-new").focus();

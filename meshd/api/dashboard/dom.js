@@ -57,6 +57,9 @@ export function patch(parent, children) {
   while (parent.childNodes.length > children.filter(Boolean).length) parent.lastChild.remove();
 }
 
+// No script stacks more than 30 marks on a letter, and a browser takes minutes to lay out many thousands.
+export const withFewMarks = (text) => text.replace(/([\p{M}\u200c\u200d]{30})[\p{M}\u200c\u200d]+/gu, "$1");
+
 export function say(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }

@@ -8,8 +8,22 @@ const MAX_CHARS = 4000;
 const MAX_IN_LINE = 1000;
 const MAX_LINES = 100;
 const MAX_SIZE = [20, 200]; // of rules and spaces, in em and in points
+const MAX_ELEMENTS = 5000;
+const MAX_DEPTH = 40; // of elements within each other; a browser may lay out each level several times
 const KEPT = 500; // a growing answer is drawn again with every token
 const made = new Map();
+
+// Temml cannot be interrupted, so it gets nothing whose work may grow beyond the length of the source.
+const DEFINITION = /\\(?:[egx]?def|(?:future)?let|(?:new|renew|provide)command)(?![a-zA-Z])/;
+const ODD_ENVIRONMENT = /\\begin(?![a-zA-Z])(?!\s*\{(?:align(?:ed)?at\*?\}\s*\{\d\d?\}|(?!align(?:ed)?at)[a-zA-Z]+\*?\}))/;
+const COPYING = /\\(?:(?:math)?llap|cancelto|equilibrium)|<=>>|<<=>/g; // each works on its argument several times
+const MAX_COPYING = 4;
+const isBounded = (source) =>
+  source.length <= MAX_CHARS &&
+  !DEFINITION.test(source) &&
+  !ODD_ENVIRONMENT.test(source) &&
+  (source.match(COPYING) ?? []).length <= MAX_COPYING;
+const depthOf = (element) => 1 + Math.max(0, ...[...element.children].map(depthOf));
 
 // No formula holds a blank line or a code span. A mark without its partner is text, and so cannot swallow the rest of an answer.
 const DISPLAYED = [/^\$\$([^$`]+)\$\$/, /^\\\[([^`]+?)\\\]/, /^(\\begin\{(\w+\*?)\}[^`]+?\\end\{\2\})/];
@@ -53,7 +67,7 @@ function displayed(state, first, end, silent) {
   return true;
 }
 
-// A formula that is wrong is shown as its source.
+// A formula that is wrong or too complex is shown as its source.
 export function formula(source, display) {
   const key = `${display} ${source}`;
   if (!made.has(key)) {
@@ -66,8 +80,9 @@ export function formula(source, display) {
 function typeset(source, displayMode) {
   const box = el(displayMode ? "div" : "span", { class: "formula", dir: "ltr", tabindex: displayMode && 0 });
   try {
-    if (source.length > MAX_CHARS) throw new RangeError();
+    if (!isBounded(source)) throw new RangeError();
     temml.render(source, box, { displayMode, throwOnError: true, maxSize: MAX_SIZE });
+    if (box.querySelectorAll("*").length > MAX_ELEMENTS || depthOf(box) > MAX_DEPTH) throw new RangeError();
     if (box.querySelector("a")) throw new RangeError(); // \ref would link into this page's fragment
     for (const labelled of box.querySelectorAll("[id]")) labelled.removeAttribute("id");
   } catch {

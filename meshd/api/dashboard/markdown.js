@@ -1,6 +1,6 @@
 // Markdown as elements. The libraries only tokenize: no HTML is ever parsed, so a model cannot inject markup.
 
-import { el, pick } from "./dom.js";
+import { el, pick, withFewMarks } from "./dom.js";
 import { findFormulas, formula } from "./formulas.js";
 import MarkdownIt from "./vendor/markdown-it.js";
 import { languages, tokenizeWith } from "./vendor/speed-highlight.js";
@@ -12,6 +12,12 @@ parser.linkify.set({ fuzzyLink: false }); // "setup.py" is not a web site
 
 const PLAIN_TAGS = new Set(["p", "ul", "li", "blockquote", "strong", "em", "s", "thead", "tbody", "tr"]);
 const HIGHLIGHT_CHARS = 20000; // a growing block is highlighted again with every token
+const MAX_CHARS = 150000;
+const MAX_TOKENS = 30000;
+const MAX_PARAGRAPH_CHARS = 20000; // the time to lay one out can grow faster than its length
+const PIECE = /.{1,4000}$|.{0,4000}\n|.{1,4000}/gsu; // of plain text, which is cut at a line's end where it has one
+const MAX_LINK_CHARS = 4000; // one address may be used thousands of times
+const DRAWING_MS = 2000; // after that, the rest of a drawing's code gets no colours
 const ALIASES = {
   python: "py",
   javascript: "js",
@@ -29,8 +35,23 @@ const ALIASES = {
   makefile: "make",
 };
 
-// Returns the top-level blocks.
-export const markdown = (text) => build(parser.parse(text, {}));
+let lateAt = null; // of the drawing that runs now, which may be of many answers
+const isLate = () => performance.now() > lateAt;
+
+// Returns the top-level blocks. A text that is too large is shown as it was written.
+export function markdown(text) {
+  if (lateAt === null) {
+    lateAt = performance.now() + DRAWING_MS;
+    queueMicrotask(() => (lateAt = null));
+  }
+  if (text.length > MAX_CHARS) return plainText(text);
+  const tokens = parser.parse(withFewMarks(text), {});
+  const size = tokens.reduce((sum, token) => sum + 1 + (token.children?.length ?? 0), 0);
+  const hasEndlessParagraph = tokens.some(({ type, content }) => type === "inline" && content.length > MAX_PARAGRAPH_CHARS);
+  return size > MAX_TOKENS || hasEndlessParagraph ? plainText(text) : build(tokens);
+}
+
+export const plainText = (text) => (withFewMarks(text).match(PIECE) ?? []).map((piece) => el("p", { class: "as-written" }, piece));
 
 function build(tokens) {
   const open = [el("div")];
@@ -72,21 +93,26 @@ function leaf(token) {
     case "image": // never loaded: its address could carry the conversation out of the room
       return [link(token.attrGet("src"), token.content || "image")];
     default:
-      return [token.content];
+      return [withFewMarks(token.content)]; // they may have been entities
   }
 }
 
 function link(href, ...children) {
-  if (!/^(https?:\/\/|mailto:)/i.test(href)) return el("span", {}, children);
+  if (href.length > MAX_LINK_CHARS || !/^(https?:\/\/|mailto:)/i.test(href)) return el("span", {}, children);
   return el("a", { href, title: href, target: "_blank", rel: "noopener noreferrer" }, children);
 }
 
+function coloured(text, grammar) {
+  const pieces = [];
+  const add = (piece, kind) => pieces.push(kind ? el("span", { "data-token": kind }, piece) : piece);
+  tokenizeWith(text, grammar, add, { languages });
+  return pieces;
+}
+
 function codeBlock(text, language) {
-  const code = el("code");
   const grammar = pick(languages, pick(ALIASES, language, language), null);
-  const add = (piece, kind) => code.append(kind ? el("span", { "data-token": kind }, piece) : piece);
-  if (grammar && text.length <= HIGHLIGHT_CHARS) tokenizeWith(text, grammar, add, { languages });
-  else add(text);
+  const isColoured = grammar && text.length <= HIGHLIGHT_CHARS && !isLate();
+  const code = el("code", {}, isColoured ? coloured(text, grammar) : text);
   const head = el(
     "div",
     { class: "row" },

@@ -1,8 +1,8 @@
 // One turn of a chat on the screen: the question, the answer, and the devices that computed it.
 
 import { sheet, thumbnail } from "./attachments.js";
-import { el, icon, patch, prose, say } from "./dom.js";
-import { markdown } from "./markdown.js";
+import { el, icon, patch, prose, say, withFewMarks } from "./dom.js";
+import { markdown, plainText } from "./markdown.js";
 import { shownName } from "./room.js";
 import { button, copyButton, tool } from "./widgets.js";
 
@@ -62,10 +62,11 @@ export function makeTurn({ ask, correct, show }) {
   return item;
 }
 
-export function fillTurn(item, turn, running) {
+// With `isPlain`, the answer is shown as it was written.
+export function fillTurn(item, turn, running, isPlain) {
   const part = (selector) => item.querySelector(selector);
   const before = drawn.get(item);
-  if (before?.answer !== turn.answer) patch(part(".theirs .words"), markdown(turn.answer));
+  if (before?.answer !== turn.answer) patch(part(".theirs .words"), (isPlain ? plainText : markdown)(turn.answer));
   if (before?.pictures !== turn.pictures || before.files !== turn.files)
     part(".thumbnails").replaceChildren(...turn.pictures.map(thumbnail), ...turn.files.map(sheet));
   drawn.set(item, { ...turn });
@@ -75,11 +76,11 @@ export function fillTurn(item, turn, running) {
   previous.setAttribute("aria-disabled", turn.version === 0); // a disabled button would lose the focus
   next.setAttribute("aria-disabled", turn.version === turn.others.length);
   item.setAttribute("aria-busy", running);
-  say(part(".mine .words"), turn.question);
+  say(part(".mine .words"), withFewMarks(turn.question));
   say(part(".theirs h2"), shownName(turn.model) || "The room");
   part(".reasoning").hidden = !turn.reasoning;
   say(part(".reasoning summary"), running && !turn.answer ? "Thinking …" : "Thoughts");
-  say(part(".reasoning p"), turn.reasoning);
+  say(part(".reasoning p"), withFewMarks(turn.reasoning));
   patch(part(".remarks"), [
     ...turn.recoveries.map((text) => el("p", { class: "recovery" }, icon("swap"), text)),
     turn.error && el("p", { class: "failed" }, el("span", {}, prose(turn.error))),
