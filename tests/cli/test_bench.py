@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable
 
 import pytest
 
@@ -42,20 +41,19 @@ def test_the_share_of_right_guesses_is_told(capsys: pytest.CaptureFixture[str]) 
     assert "75 %" in capsys.readouterr().out
 
 
-def test_making_clients_is_no_part_of_the_measure(monkeypatch: pytest.MonkeyPatch) -> None:
-    def slowly(urls: Iterable[str] | None) -> Client:
+def test_making_clients_is_no_part_of_the_measure() -> None:
+    def slowly() -> Client:
         time.sleep(2)
-        return Client(list(urls or ()))
+        return Client(url)
 
-    monkeypatch.setattr(bench, "connect", slowly)
     with served(Rig()) as url:
-        measured = bench._together([url], 0, 2, 1, 5)
+        measured = bench._together(slowly, 0, 2, 1, 5)
     assert len(measured.samples) == 2
     assert measured.wall_s < 2
 
 
 def test_a_client_that_fails_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    measured = bench._together(["http://127.0.0.1:9"], 0, 3, 2, 5)
+    measured = bench._together(lambda: Client("http://127.0.0.1:9"), 0, 3, 2, 5)
     assert (list(measured.samples), measured.failed, measured.tokens_per_s) == ([], 6, 0.0)
 
 
