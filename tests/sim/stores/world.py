@@ -145,7 +145,7 @@ class World:
         before = device.store.digests().get(name)
         with contextlib.suppress(MeshdError):  # the disk is full
             if (files := await device.do(install)) != before:
-                self._change(device, name)
+                self._change(device, name, self._new_change(device))
                 self._order(device, name, but=files)  # a name means what was last pulled under it
                 self._take_stock(device)
 
@@ -158,12 +158,13 @@ class World:
     async def run(self, device: Device, name: str) -> bool:
         """`meshd run NAME`. Returns whether it is on the list."""
         self._did(device, "run", name)
+        change = self._new_change(device)  # the peers hear of it before the command ends
         addition = await device.do(_awaitable(device.editor.add), name, ask=True)
         await addition.done.wait()
         if addition.error is not None:
             device.editor.forget(addition)
             return False
-        self._change(device, addition.model.name)
+        self._change(device, addition.model.name, change)
         self._order(device, addition.model.name, but=addition.model.files)
         return True
 
@@ -257,11 +258,15 @@ class World:
         self.truth[device].room = room
         self.truth[device].stay += 1
 
-    def _change(self, device: Device, name: str) -> None:
+    def _new_change(self, device: Device) -> int:
         self._changes += 1
         for each in self._sharing(device):
-            self.truth[each].changed[name] = self._changes
             self.truth[each].knows.add(self._changes)
+        return self._changes
+
+    def _change(self, device: Device, name: str, change: int) -> None:
+        for each in self._sharing(device):
+            self.truth[each].changed[name] = change
 
     def _order(self, device: Device, name: str, but: str = "") -> Order:
         stays = {each: self.truth[each].stay for each in self.fellows(device)}
@@ -313,16 +318,19 @@ class World:
         await self.wait()
 
     async def check_rest(self) -> None:
-        """The laws of a room at rest."""
+        """The laws of a room at rest. A node that failed to reach a peer may try again some seconds later."""
+        for _ in range(6):
+            exchanges = self.exchanges()
+            await self.wait(1.1)
+            if self.exchanges() == exchanges:
+                break
+        else:
+            raise Broken("the list is exchanged without end")
         for device in self.devices:
             if any(other.service.table.records() != device.service.table.records() for other in self.fellows(device)):
                 raise Broken(f"the room of {device.name} has not come to one list")
             if device.service.saver.warnings:
                 raise Broken(f"{device.name} has not saved its list")
-        exchanges = self.exchanges()
-        await self.wait(1.1)
-        if self.exchanges() != exchanges:
-            raise Broken("the list is exchanged without end")
 
     def exchanges(self) -> int:
         return sum(count for (_, _, kind), count in self.net.sent.items() if kind == "list.sync")
