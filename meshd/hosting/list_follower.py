@@ -19,7 +19,7 @@ from meshd.directory import Roster
 from meshd.election.assign import smallest_layer_mb
 from meshd.election.capacity import uncut_note
 from meshd.election.settings import ElectionSettings
-from meshd.errors import CallerError, MeshdError, ModelNotFound
+from meshd.errors import CallerError, MeshdError, ModelNotFound, StoreFull
 from meshd.eventlog import EventLog
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.expected_context import ExpectedContexts
@@ -79,6 +79,8 @@ class ListFollower:
         )
         self.pulls: Callable[[], tuple[PullState, ...]] = tuple
         self.too_large: Callable[[ModelHost], bool] = lambda _host: False  # for the room's memory
+        # Names whose files are still to go. Not kept over a restart: meanwhile the same files may be pulled again unnoticed.
+        self._deleting: set[str] = set()
         self._busy: set[str] = set()  # names whose files or host are being changed
         self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
         self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
@@ -135,7 +137,7 @@ class ListFollower:
 
     def pulled(self) -> tuple[KnownModel, ...]:
         """The models that the store has whole, and is not about to delete."""
-        return tuple(known for known in self._stock.whole if known.name not in self._room.own.deleting)
+        return tuple(known for known in self._stock.whole if known.name not in self._deleting)
 
     def has_presets(self) -> bool:
         return bool(self._presets())
@@ -212,21 +214,29 @@ class ListFollower:
 
     async def delete(self, known: KnownModel) -> None:
         """Take a name out of the store. Its files go with it, unless the list has another name for them. Raises LocalError."""
-        store, own = self._stock.store, self._room.own
         try:
-            if not self._stock.has(known.stored_name, known.files) or self._table.files(known.stored_name):
-                return
-            with suppress(ModelNotFound):  # a node that shares the store was first
-                for record in self._table.listed():
-                    if record.model.files == known.files:
-                        await trio.to_thread.run_sync(store.prefer, record.model.stored_name, known.files)
-            with suppress(ModelNotFound):
-                await trio.to_thread.run_sync(store.remove, known.stored_name, known.files)
-                self._log.emit("store", text=f"{known.stored_name} is deleted", model=known.name)
-            own.digests.pop(known.stored_name, None)  # so that it is a pull if it returns at once
-            await self._stock.refresh()
-        finally:
-            own.deleting = [name for name in own.deleting if name != known.name]
+            await self._delete(known)
+        except StoreFull:  # the other name could not be written. It keeps the files, so waiting costs no room
+            self._deleting.add(known.name)
+        except MeshdError:
+            self._deleting.discard(known.name)
+            raise
+        else:
+            self._deleting.discard(known.name)
+
+    async def _delete(self, known: KnownModel) -> None:
+        store = self._stock.store
+        if not self._stock.has(known.stored_name, known.files) or self._table.files(known.stored_name):
+            return
+        with suppress(ModelNotFound):  # a node that shares the store was first
+            for record in self._table.listed():
+                if record.model.files == known.files:
+                    await trio.to_thread.run_sync(store.prefer, record.model.stored_name, known.files)
+        with suppress(ModelNotFound):
+            await trio.to_thread.run_sync(store.remove, known.stored_name, known.files)
+            self._log.emit("store", text=f"{known.stored_name} is deleted", model=known.name)
+        self._room.own.digests.pop(known.stored_name, None)  # so that it is a pull if it returns at once
+        await self._stock.refresh()
 
     def _expect_contexts(self) -> None:
         """Plan the pulled models on the nodes that would take them: this one, and those without models of their own."""
@@ -357,18 +367,18 @@ class ListFollower:
     def _on_deleted(self, known: KnownModel) -> None:
         own = self._room.own
         takes_part = self._config.follows_room or known.name in own.joined or self._named(known.served_name)
-        if takes_part and known.name not in own.deleting:
-            own.deleting.append(known.name)
+        if takes_part:
+            self._deleting.add(known.name)
             self.report()
 
     def _delete_what_is_due(self) -> None:
         """A deletion waits until the model's host has closed. It is void if the name was changed or pulled meanwhile."""
-        for name in list(self._room.own.deleting):
+        for name in sorted(self._deleting):
             record = self._table.get(name)
             host = self._named(record.model.served_name) if record else None
             served_as_own = host is not None and self._hosts.origin(host) is not Origin.LIST
             if record is None or not record.deleted or not self._room.is_to_give_up(record) or served_as_own:
-                self._room.own.deleting.remove(name)
+                self._deleting.remove(name)
             elif host is None:
                 self._begin(name, self.delete, record.model)
 

@@ -58,7 +58,6 @@ class OwnPart(Struct):
     digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
     pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
     ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
-    deleting: list[str] = []  # the deleted names whose files are still to go
     author: str = ""  # its name as a member, which is new in each room. Older versions store none
     keys: tuple[str, ...] = (KEYLESS,)  # `ListTable.keys` as last seen
     keys_held: list[str] = []  # the ids of all keys that this device has had with this list
