@@ -5,12 +5,10 @@ Gemma 3 has 262,144 tokens and needs its begin token, GPT-2 is surveyed, and Smo
 
 import functools
 import json
-import re
 import resource
 import shutil
 import threading
 from collections import Counter
-from pathlib import Path
 
 import anthropic
 import numpy as np
@@ -128,14 +126,8 @@ def test_a_faulty_qspec_of_a_released_version_is_replaced_and_that_version_uses_
         )
 
 
-def mapped_bytes(pid, model):
-    """The pages of the model's files that a process has in memory."""
-    pattern = rf"{re.escape(model.path.name)}/.*?Rss: +(\d+) kB"
-    return 1024 * sum(map(int, re.findall(pattern, Path(f"/proc/{pid}/smaps").read_text(), re.DOTALL)))
-
-
 def test_gemma_answers_by_a_schema_in_a_gigabyte(pulled):
-    """The peak counts the private memory of all processes, and the weights that they map. The few keys and values count too."""
+    """The peak is the private memory of all processes, with the few keys and values. meshd's kernels keep the weights there."""
     model = pulled("gemma3")
     schema = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
     peaks = Counter()
@@ -144,7 +136,9 @@ def test_gemma_answers_by_a_schema_in_a_gigabyte(pulled):
     def watch(pid):
         while not done.wait(0.02):
             sizes = {module_of(each): own_mb(each) for each in (pid, *system.descendants(pid))}
-            peaks.update(Counter(sizes, all=sum(sizes.values())) - peaks)
+            if sum(sizes.values()) > peaks.total():
+                peaks.clear()
+                peaks.update(sizes)
 
     with memory_limit(1 << 30) as inside, room_of(model) as room:
         with inside():
@@ -158,12 +152,12 @@ def test_gemma_answers_by_a_schema_in_a_gigabyte(pulled):
                 question = {"messages": [{"role": "user", "content": "The capital of France?"}], "max_tokens": 30}
                 answer = client.post("/v1/chat/completions", {**question, "response_format": form})
                 capacity_mb = client.get("/mesh/peers")["self"]["capacity_mb"]
-            mapped_mb = sum(mapped_bytes(pid, model) for pid in system.descendants(node.process.pid)) // MB
+                assert client.get("/status")["engine_info"]["kernels"] != "library"
         finally:
             done.set()
             watcher.join()
-    beyond_mb = peaks["all"] + mapped_mb - model.spec.weight_bytes(model.spec.whole) // MB
-    print(f"capacity {capacity_mb} MB, {beyond_mb} MB beyond the weights, {mapped_mb} MB mapped; peaks {dict(peaks)}")
+    beyond_mb = peaks.total() - model.spec.weight_bytes(model.spec.whole) // MB
+    print(f"capacity {capacity_mb} MB, {beyond_mb} MB beyond the weights; at the peak {dict(peaks)}")
     assert json.loads(answer["choices"][0]["message"]["content"])["city"] in ("Paris", "Rome")
     assert beyond_mb <= 450
     assert capacity_mb + beyond_mb <= 1024

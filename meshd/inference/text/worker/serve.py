@@ -23,6 +23,7 @@ from meshd.links.codec import unpack_untrusted
 
 IDLE_S: Final = 60.0
 _LOADING_BYTES: Final = 4 << 30
+_LARGE_BYTES: Final = 1 << 20
 _NICE: Final = 5  # seconds of one caller's work must not take a core from running answers
 
 Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
@@ -59,6 +60,9 @@ def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, t
             except Exception as error:  # noqa: BLE001  # one call that fails must not end the others
                 answer = messages.pack(_refusal(error))
             sock.sendall(answer)
+            if len(answer) > _LARGE_BYTES:  # such as the vocabulary
+                del answer
+                system.trim_heap()
     return 0
 
 
