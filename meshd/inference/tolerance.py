@@ -50,7 +50,8 @@ class Noise:
         estimated = _NOISE_FACTOR * math.hypot(*own[layers.start :]) * (1.0 + growth)
         if self.dated:
             return min(estimated, _WIDEST_DATED_GATE)
-        measured = _MEASURED_FACTOR * max(drift, *own[layers.start :])
+        alone = own[-1] if len(layers) == 1 else 0.0
+        measured = _MEASURED_FACTOR * max(drift, alone)
         return min(estimated, max(measured, _NOISE_FACTOR * _LEAST_NOISE * math.sqrt(len(layers))))
 
 

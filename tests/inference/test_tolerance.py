@@ -27,3 +27,9 @@ def test_the_measured_drift_bounds_the_gate_unless_the_qspec_is_dated():
     assert Noise((0.02,) * 100, (0.05,) * 100).gate(layers) == 0.1
     assert Noise((0.02,) * 100, (0.2,) * 100).gate(layers) == 0.4
     assert Noise((0.02,) * 100, (0.2,) * 100, dated=True).gate(layers) == 0.25
+
+
+def test_one_noisy_layer_does_not_open_the_gate_of_a_range_that_ends_quietly():
+    """As a layer of SmolLM2-1.7B, in which a large activation rounds otherwise for a few rows."""
+    noise = Noise((0.02, 0.25, 0.02), (0.02, 0.1, 0.1))
+    assert (noise.gate(LayerRange(0, 3)), noise.gate(LayerRange(1, 2))) == (0.2, 0.5)
