@@ -323,7 +323,9 @@ class ModelStore:
         if variant and base in names:
             hint = f": {base} has the files of every dtype"
         else:
-            hint = deletion_hint(base, [*names, *(each.name for each in self.downloads.all())]) or ": see `meshd list`"
+            hint = (
+                deletion_hint(base, [*names, *(each.name for each in self.downloads.all())]) or ": see `meshd models`"
+            )
         return ModelNotFound(f"no model {name[:200]!r} in {self.root}{hint}")
 
     @contextlib.contextmanager
