@@ -4,6 +4,7 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.identity import mesh_key
+from meshd.models.store import ModelStore
 from tests.api.pdfs import pdf
 from tests.dashboard.steps import ANSWER, answer, ask, configure, confirming, in_sidebar, room_is, route, send, shows
 from tests.rooms import until
@@ -131,4 +132,22 @@ def test_devices_are_drained_restarted_and_removed_from_another_ones_page(browse
         shows(page, "#device-list li:nth-child(4)", "removed")
         gone = n4.events()[0]["node"]
         assert [(each.home / "blocked").read_text() for each in (n1, n2)] == [f"{gone}\n"] * 2
+        page.close()
+
+
+def test_an_unfinished_download_is_shown_and_deleted(browser, tmp_path):
+    store = ModelStore(tmp_path / "models")
+    with store.downloads.running("key", "org/name") as folder:
+        (folder / "model.safetensors.part").write_bytes(bytes(3 << 20))
+    with LocalRoom("", common=("--preset", "test", "--offline", "--models-dir", str(store.root))) as room:
+        node = room.add("n1")
+        until(lambda: "listen" in node.log.read_text(), "it listens")
+        page = browser.page(node.url)
+        room_is(page, "empty")
+        page.activate("#notice .button")
+        shows(page, "#model-hits", "3 MB · Unfinished download")
+        confirming(page)
+        page.activate("[aria-label='Delete the unfinished download of org/name']")
+        until(lambda: "Unfinished" not in page.text("#model-hits"), "it is gone")
+        assert not folder.exists()
         page.close()

@@ -1,12 +1,13 @@
 """A device whose disk is really full."""
 
+import httpx
 import pytest
 
 from meshd.cli import background, run
 from meshd.models.store import ModelStore
 from tests.models.leftovers import fill, small_disk
 from tests.models.test_store import install
-from tests.rooms import until
+from tests.rooms import PATIENCE_S, until
 
 pytestmark = pytest.mark.daemon
 
@@ -37,6 +38,9 @@ def test_a_full_disk_can_be_cured(state, capsys):
         assert "is full" in findings
         assert f"meshd rm {download.id}" in findings
         assert node.post("/admin/search", {"hub": False})["downloads"] == [download.document()]
-    for name in ("second", download.id):
-        assert run(["rm", name, "--room"]) == 0
+        address = f"{background.own_url(state)}/api/delete"
+        answers = [httpx.request("DELETE", address, json={"model": download.id}, timeout=PATIENCE_S) for _ in range(2)]
+        assert [answer.status_code for answer in answers] == [200, 404]
+    fill(state)
+    assert run(["rm", "second", "--room"]) == 0
     assert (store.names(), store.downloads.all()) == ([], [])

@@ -13,6 +13,7 @@ let changed = () => {};
 let view = null;
 let admin = false;
 let found = [];
+let abandoned = []; // this device's unfinished downloads
 let searching = new AbortController();
 
 // `onChange` is called when the list was changed here, with the name of a model if one is to be chosen for the chat.
@@ -54,7 +55,8 @@ function draw() {
   keyed($("model-list"), [...listed, ...unlisted], ({ name }) => name, make, fillModel);
   const isInRoom = (hit) => listed.some(({ name }) => [name, shownName(name)].includes(hit.name));
   const offered = found.filter((hit) => !isInRoom(hit));
-  keyed($("model-hits"), offered, ({ source, name }) => `${source} ${name}`, make, fillHit);
+  const fill = (row, each) => (each.id ? fillDownload(row, each) : fillHit(row, each));
+  keyed($("model-hits"), [...abandoned, ...offered], ({ id, source, name }) => id ?? `${source} ${name}`, make, fill);
 }
 
 // Returns the node's answer, or null after showing why there is none.
@@ -141,7 +143,8 @@ async function search(pauseMs) {
   }
 }
 
-function showHits({ models, room_mb, warning }, words, more) {
+function showHits({ models, room_mb, warning, downloads = [] }, words, more) {
+  abandoned = downloads.filter(({ running }) => !running);
   const rank = (hit) => (hit.source === "hub" ? 2 : 0) + Math.sign(hit.more_devices);
   found = [...models].sort((a, b) => rank(a) - rank(b));
   if (/^\S+[/:]\S+$/.test(words) && !found.some(({ name }) => name === words))
@@ -162,6 +165,16 @@ function fillHit({ children: [facts, actions] }, hit) {
     button("Add", () => add(name), `Add ${name}`),
     source === "this device" && eraser(name),
   ]);
+}
+
+function fillDownload({ children: [facts, actions] }, { name, id, bytes }) {
+  const discard = async () => {
+    if (!confirm(`Delete the unfinished download of ${name}?`)) return;
+    await request("/api/delete", { model: id }, "DELETE");
+    search(0);
+  };
+  patch(facts, [el("b", {}, name), el("p", { class: "muted" }, `${mb(Math.ceil(bytes / 2 ** 20))} · Unfinished download`)]);
+  patch(actions, [tool("trash", `Delete the unfinished download of ${name}`, discard)]);
 }
 
 function fitWords({ devices, more_devices }) {
