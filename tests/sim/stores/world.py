@@ -27,7 +27,7 @@ import trio
 
 from meshd import system
 from meshd.directory import Directory
-from meshd.errors import MeshdError, ModelNotFound
+from meshd.errors import LinkLost, MeshdError, ModelNotFound
 from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.models import manifest
 from meshd.models.digest import make_manifest
@@ -80,10 +80,21 @@ def _export(version: int) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+class Net(FakeNet):
+    """A link that is cut ends, as a real one does once gossip calls its peer dead."""
+
+    async def pass_between(self, a, b) -> None:
+        await trio.sleep(self.latency_s)
+        if not self.open_between(a, b):
+            for link in filter(None, (self._links.pop((a, b), None), self._links.pop((b, a), None))):
+                link.reset("the peer is gone")
+            raise LinkLost("the peer is gone")
+
+
 class World:
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self.nursery = nursery
-        self.net = FakeNet()
+        self.net = Net()
         self.devices: list[Device] = []
         self.truth: dict[Device, Truth] = {}
         self.trace: list[str] = []
@@ -397,7 +408,8 @@ def play(seed: int, story) -> World:
     async def main(folder):
         async with trio.open_nursery() as nursery:
             worlds.append(World(Path(folder), nursery))
-            await story(worlds[0])
+            with trio.fail_after(200.0):
+                await story(worlds[0])
             nursery.cancel_scope.cancel()
 
     with (
