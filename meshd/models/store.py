@@ -361,9 +361,14 @@ class ModelStore:
                 self._replace(target, folder)
             else:
                 folder.rename(target)
-            system.flush(self.root)
-            registry[name] = target.name
-            self._registry.write(registry)
+            try:
+                system.flush(self.root)
+                registry[name] = target.name
+                self._registry.write(registry)
+            except (OSError, MeshdError):  # such as on a full disk: without a name, no command would show the folder
+                if target.name not in {*self._registry.read().values(), *self._served()}:
+                    self._discard(own_files.of_model(target))
+                raise
             if former is not None and former not in {*registry.values(), *self._served()}:
                 self._discard(own_files.of_model(self.root / former))
         return self.get(name)
