@@ -134,15 +134,13 @@ class ListEditor:
     async def _add(self, given: str, digest: str, addition: Addition) -> None:
         try:
             with addition.scope:
-                found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
-                if found and found.files and addition.update:
-                    found = await self._update(found, addition)
-                addition.model = found or await self._pull(given, addition)
-                if is_short_name(given):
-                    await trio.to_thread.run_sync(note_typed, self._stock.store.root, addition.model.name, given)
-                self._list(addition.model, join=True)
-                if addition.ask:
-                    self._room.table.ask(addition.model.name, wall_us(), run=True)
+                async with self._follower.deleting_files:  # what is found must still be there when it is listed
+                    found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
+                    if found and not (found.files and addition.update):
+                        await self._take(found, given, addition)
+                if addition.model is None:
+                    fetched = await (self._update(found, addition) if found else self._pull(given, addition))
+                    await self._take(fetched, given, addition)
             if addition.model is None:
                 raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
             self.forget(addition)
@@ -151,6 +149,15 @@ class ListEditor:
             addition.state = structs.replace(addition.state, stage="failed", error=error.message[:REASON_CHARS])
         await self._publish()
         addition.done.set()
+
+    async def _take(self, known: KnownModel, given: str, addition: Addition) -> None:
+        """End an addition by listing its model."""
+        addition.model = known
+        if is_short_name(given):
+            await trio.to_thread.run_sync(note_typed, self._stock.store.root, known.name, given)
+        self._list(known, join=True)
+        if addition.ask:
+            self._room.table.ask(known.name, wall_us(), run=True)
 
     def _list(self, known: KnownModel, *, join: bool) -> None:
         self._room.put(known, Listing.LISTED)

@@ -56,7 +56,8 @@ GRACE_S: Final = (
 
 
 class ListFollower:
-    """Run it in a nursery. ``pulls`` returns the pulls of this node, for its report."""
+    """Run it in a nursery. ``pulls`` returns the pulls of this node, for its report. Who holds ``deleting_files`` keeps
+    deletions waiting."""
 
     def __init__(
         self,
@@ -81,6 +82,8 @@ class ListFollower:
         self.too_large: Callable[[ModelHost], bool] = lambda _host: False  # for the room's memory
         # Names whose files are still to go. Not kept over a restart: meanwhile the same files may be pulled again unnoticed.
         self._deleting: set[str] = set()
+        self.deleting_files = trio.Lock()
+        self._members_before = room.table.members  # when the store was last read
         self._busy: set[str] = set()  # names whose files or host are being changed
         self._unfetched: dict[str, tuple[float, str]] = {}  # since when a fetch has failed, and why
         self._refused: dict[str, tuple[int, str]] = {}  # ``asked`` when a host gave up, and why
@@ -215,7 +218,8 @@ class ListFollower:
     async def delete(self, known: KnownModel) -> None:
         """Take a name out of the store. Its files go with it, unless the list has another name for them. Raises LocalError."""
         try:
-            await self._delete(known)
+            async with self.deleting_files:
+                await self._delete(known)
         except StoreFull:  # the other name could not be written. It keeps the files, so waiting costs no room
             self._deleting.add(known.name)
         except MeshdError:
@@ -277,6 +281,9 @@ class ListFollower:
         before, now = self._room.own.digests, dict(self._stock.digests or {})
         self._room.own.digests = now
         self._stamp_pulls(before, now)
+        # A device that has joined since may have come after the pull, which then does not replace its copy.
+        members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
+        self._members_before = self._table.members
         offered = {offer.digest for peer, _ in self._room.reports()[1:] for offer in peer.advert.offers}
         used = {host.name for host in self._hosts} | {record.model.name for record in self._table.listed()}
         for name in sorted(used):
@@ -287,17 +294,14 @@ class ListFollower:
                 continue
             known = self._stock.described(name)
             if known is not None and known.digest not in offered:  # else this node took over its neighbours' model
-                self._room.put(known, Listing.LISTED if record and record.listed else Listing.UNLISTED)
+                self._room.put(known, Listing.LISTED if record and record.listed else Listing.UNLISTED, members)
 
     def _stamp_pulls(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:
-        """A deletion that does not know of a pull spares its files. What is fetched for the list is no pull."""
+        """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""
         own = self._room.own
         own.pulled = {name: stamp for name, stamp in own.pulled.items() if name in now}
         for name, files in now.items():
-            if before.get(name) == files or self._stock.described(name) is None:
-                continue
-            record = self._table.files(name)
-            if record is None or record.model.files != files:
+            if before.get(name) != files and self._stock.described(name) is not None:
                 own.pulled[name] = self._table.note_pull(wall_us())
 
     # --- from the list to the store and the hosts ---------------------------------------------------------------------
@@ -372,14 +376,17 @@ class ListFollower:
             self.report()
 
     def _delete_what_is_due(self) -> None:
-        """A deletion waits until the model's host has closed. It is void if the name was changed or pulled meanwhile."""
+        """A deletion waits until the model's host has closed. It is void if the name was changed or pulled meanwhile.
+
+        After a change of keys it waits for the first peer, who shows whether this is still its room.
+        """
         for name in sorted(self._deleting):
             record = self._table.get(name)
             host = self._named(record.model.served_name) if record else None
             served_as_own = host is not None and self._hosts.origin(host) is not Origin.LIST
             if record is None or not record.deleted or not self._room.is_to_give_up(record) or served_as_own:
                 self._deleting.remove(name)
-            elif host is None:
+            elif host is None and not self._room.own.rekeyed:
                 self._begin(name, self.delete, record.model)
 
     def _drop_all_but(self, chosen: list[ListRecord]) -> None:
@@ -463,7 +470,7 @@ class ListFollower:
                 return
             former = self._stock.digests.get(name)
             own_copy = former != current.replaces and any(each.files == former for each in self._stock.whole)
-            ours = own_copy or not self._room.is_to_give_up(current)
+            ours = own_copy or self._room.own.rekeyed or not self._room.is_to_give_up(current)
             kept = await trio.to_thread.run_sync(store.prefer, name, known.files)
             if kept is not None and ours:
                 text = f"this device's copy of {name} differs from the room's ({known.digest[:8]}), and stays as {kept}"

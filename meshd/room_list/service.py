@@ -176,10 +176,10 @@ class ListService:
         pulled = self.own.pulled.get(record.model.stored_name, 0)
         return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
 
-    def put(self, model: KnownModel, listing: Listing) -> None:
+    def put(self, model: KnownModel, listing: Listing, members: dict[str, int] | None = None) -> None:
         """See `ListTable.put`."""
         old = self.table.get(model.name)
-        self.table.put(model, listing, wall_us())
+        self.table.put(model, listing, wall_us(), members)
         self._log_change(old, self.table.get(model.name))
 
     async def publish(self) -> list[str]:

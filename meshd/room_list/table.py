@@ -90,8 +90,11 @@ class ListTable:
 
     # --- changes that are made here -----------------------------------------------------------------------------------
 
-    def put(self, model: KnownModel, listing: Listing, wall: int) -> None:
-        """Say what a name means and whether it is on the list. Raises Conflict if the list is full."""
+    def put(self, model: KnownModel, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
+        """Say what a name means and whether it is on the list. Raises Conflict if the list is full.
+
+        The files that it meant before are given up by ``members``; by default, by all.
+        """
         stamp = self._stamp(wall)
         old = self._records.get(model.name)
         stays = old is not None and old.listed
@@ -101,7 +104,7 @@ class ListTable:
         if old is not None:
             new = replace(new, since=old.since if stays else stamp)
             if old.model.files != model.files:
-                new = replace(new, replaces=old.model.files, members=self.members)
+                new = replace(new, replaces=old.model.files, members=self.members if members is None else members)
             elif old.orders and not old.deleted and old.room in self.keys:
                 new = replace(new, replaces=old.replaces, members=old.members)
         if new.deleted:

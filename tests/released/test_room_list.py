@@ -63,6 +63,7 @@ class Older(Device):
         messages = sys.modules["older_list.messages"]
         known = describe(LocalModel.stored(self.store.get(name)))
         known = messages.KnownModel(**{field: getattr(known, field) for field in messages.KnownModel.__struct_fields__})
+        self.service.own.digests = self.store.digests()  # as that version's follower notes them
         self.service.put(known, messages.Listing[listing])
         if listing == "DELETED":
             self._delete(known)

@@ -199,6 +199,11 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
     assert listed(desk) == []
 
 
-@pytest.mark.parametrize("seed", [0, 1, 120, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])
+# 202: a pull on a full disk. 376, 885: a move while a deletion waits. 499: a run in the instant of one. 526: a pull on a device
+# that has missed one. 912: a join just after a pull.
+SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912)
+
+
+@pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])
 def test_a_random_sequence_breaks_no_law(seed):
     play(seed, partial(sequence, seed))
