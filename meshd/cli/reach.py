@@ -160,6 +160,16 @@ def returning(folder: Path) -> list[str]:
     return [record.model.name for record in asked if saved.own.stopped.get(record.model.name) != record.asked]
 
 
+def ran_here(folder: Path) -> dict[str, int]:
+    """The models that were run on the folder's node only. The one that was run last has the highest number."""
+    from meshd.room_list import service
+
+    try:
+        return service.read(folder).own.ran_here
+    except StateError:  # the node forgets their order too
+        return {}
+
+
 def no_node_hint(folder: Path) -> str:
     """Say that no node runs, how to start one, and which models return with it."""
     names = ", ".join([*kept(folder), *returning(folder)])

@@ -50,7 +50,7 @@ from meshd.cli.install import add_engine
 from meshd.cli.model_state import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
-from meshd.cli.reach import foreign_urls, hive_of, listed_in, reach, returning
+from meshd.cli.reach import foreign_urls, hive_of, listed_in, ran_here, reach, returning
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.doctor.layers import absent
 from meshd.dtypes import DTYPES, SAFETENSORS
@@ -349,12 +349,13 @@ class Launch:
             room_models(peers),
             [model["model"] for model in models_of(peers["self"])] if peers["self"] else [],
         )
+        ran = ran_here(self._folder)
         known = [
             *own,  # in the order in which they answer a request that names none
             *(name for name in listed if name in served),
             *served,
             *self._settings.models,
-            *kept_models.read(self._settings),
+            *sorted(kept_models.read(self._settings), key=lambda name: -ran.get(name, 0)),
             *listed,
         ]
         mute = embedders.tasks_in(self._room) if self._room else self._stored_embedders()

@@ -111,7 +111,8 @@ class PartialDownloads:
     def sweep(self) -> None:
         """Delete the folders of killed processes that had not downloaded anything yet. Raises OSError."""
         for folder in self._folders():
-            self._delete_if_empty(folder)
+            if not self._lock(folder).is_held():  # a pull would wait for its own lock
+                self._delete_if_empty(folder)
 
     def _delete_if_empty(self, folder: Path) -> None:
         if is_real_file(folder / own_files.DOWNLOAD_FILE) and not self._size_of(folder):

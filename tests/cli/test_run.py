@@ -81,7 +81,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
     assert meshd("stop", "hash:70", "--room").out == "took hash:70 off the room's list\n"
     assert "not on the room's list" in meshd("stop", "hash:70", "--room", status=1).err
     assert {row["model"]: row["layers"] for row in meshd("ps", "--json")} == {"hash:4": [0, 4], "hash:2": [0, 2]}
-    assert "serves hash:4, hash:2" in meshd("stop", "hash:3", status=1).err
+    assert "serves hash:2, hash:4" in meshd("stop", "hash:3", status=1).err
     assert meshd("stop", "hash:2") == ("unloaded hash:2\n", "")
     assert [(row["name"], row["room"] == "idle") for row in meshd("list", "--json")] == [
         ("hash:4", False),
@@ -103,7 +103,7 @@ def test_from_nothing_to_a_room_of_two_and_back(meshd, monkeypatch):
         reply(*arguments, **options)
 
     monkeypatch.setattr(ask, "reply", reply_without_the_own_node)
-    assert first.out == meshd("run", "why not?", "--state-dir", "two").out
+    assert second.out == meshd("run", "why not?", "--state-dir", "two").out
     assert holder_of(Path("one")) == node.pid
     meshd("stop")
     assert holder_of(Path("one")) is None
@@ -115,14 +115,15 @@ def test_models_of_this_device_outlive_the_node_until_meshd_stop(meshd):
         return [row["model"] for row in meshd("ps", "--json")]
 
     first = meshd("run", "hash:4", "why not?", "--here").out
-    assert "this node serves hash:4" in meshd("run", "hash:2", "--here").err
+    last = meshd("run", "hash:2", "why not?", "--here")
+    assert "this node serves hash:4" in last.err
     background.stop(Path("one"))  # as at a shutdown
     with Path("one/kept-models").open("ab") as file:
         file.write(b"removed/meanwhile\nhash:2\nhash:x\n\xff\x00\n")
     for command in ("ps", "stop"):
         assert "brings back hash:4, hash:2" in meshd(command).out
-    assert meshd("run", "why not?").out == first
-    assert served() == ["hash:4", "hash:2"]
+    assert meshd("run", "why not?").out == last.out != first
+    until(lambda: served() == ["hash:2", "hash:4"], "the model that was run last is the default")
     assert "unloaded hash:4, hash:2" in meshd("stop").out
     meshd("run", "hash:3")
     assert served() == ["hash:3"]

@@ -89,7 +89,7 @@ def test_search_says_what_fits_of_the_device_the_catalog_and_the_hub(meshd, hub,
 
 def test_search_tells_the_kinds_of_other_programs_models_and_leaves_out_those_for_speech(meshd, tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
-    give_ollama(tmp_path / "ollama", "eyes", b"GGUF", "projector")
+    give_ollama(tmp_path / "ollama", "eyes", b"GGUF", projector=b"GGUF too")
     kinds = {"chats": "LlamaForCausalLM", "hears": "WhisperForConditionalGeneration", "embeds": "BertModel"}
     for name, kind in {**kinds, "ranks": "BertForSequenceClassification"}.items():
         folder = write_model(tmp_path / f"cache/models--my--{name}/snapshots/1")
