@@ -184,6 +184,7 @@ def test_dialects_are_translated_before_a_released_entry_gets_them(released):
         counted = httpx.post(f"{url}/v1/messages/count_tokens", json={"messages": hi})
         assert (counted.status_code, "upgrade" in counted.text) == (503, True)
         message = httpx.post(f"{url}/messages", json={"messages": hi, "max_tokens": 8, "temperature": 0})
+        assert message.status_code == 200, message.text
         assert message.json()["content"][0]["text"] == text
         response = httpx.post(f"{url}/responses", json={"input": hi, "max_output_tokens": 8, "temperature": 0})
         assert response.json()["output"][0]["content"][0]["text"] == text

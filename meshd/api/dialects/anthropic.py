@@ -47,7 +47,7 @@ _ERROR_TYPES: Final = {
 }
 # Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
 _BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
-_NO_THINKING: Final = {"enable_thinking": False, "thinking": False}  # variables of chat templates
+_THINKING_SWITCHES: Final = ("enable_thinking", "thinking", *BUDGET_PARAMETERS)
 _ERROR: Final = {"type": "text", "text": "Error:"}
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
 _DELTAS: Final = {
@@ -108,7 +108,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         )
     )
     if not _wants_thinking(fields):
-        body["chat_template_kwargs"] = _NO_THINKING | (mapping(fields, "chat_template_kwargs") or {})
+        body["thinking"] = {"type": "disabled"}  # not as a template's variable, which the first release refuses
     return body, notes.names
 
 
@@ -117,8 +117,7 @@ def _wants_thinking(fields: Fields) -> bool:
     if fields.given("thinking"):
         return bool(fields.object("thinking").get("type") != "disabled")
     variables = fields.object("chat_template_kwargs")
-    switches = (*_NO_THINKING, *BUDGET_PARAMETERS)
-    is_switched_on = any(holder.get(name) for holder in (fields, variables) for name in switches)
+    is_switched_on = any(holder.get(name) for holder in (fields, variables) for name in _THINKING_SWITCHES)
     return is_switched_on or bool(fields.object("output_config").text("effort"))
 
 
