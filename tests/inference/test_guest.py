@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.inference.worker import framing
-from meshd.inference.worker.guest import Guest, HostLink
+from meshd.inference.worker.guest import GuestModel, HostLink
 from meshd.inference.worker.link import Vitals
 from meshd.inference.worker.messages import GUEST, Loaded, WorkerConfig
 from meshd.links.interface import Message
@@ -40,7 +40,7 @@ def worker():
     daemon, end = socket.socketpair()
     loop = CountingLoop()
     loaded = Loaded("Q8_0", "", False, 1, 1, 0.0, 0.0, 0, ())
-    link = HostLink(end, Vitals(time.perf_counter), lambda _config: Guest(loop, loaded, print, print))
+    link = HostLink(end, Vitals(time.perf_counter), lambda _config: GuestModel(loop, loaded, print, print))
 
     def send(kind, body=b""):
         daemon.sendall(framing.encode(1, 0.0, Message(kind, body=body)))

@@ -24,7 +24,7 @@ from meshd.links.interface import Message
 
 
 @dataclass(frozen=True, slots=True)
-class Guest:
+class GuestModel:
     """A loaded guest."""
 
     loop: Loop
@@ -40,13 +40,13 @@ class HostLink(WorkerLink):
         self,
         sock: socket.socket,
         vitals: Vitals,
-        load: Callable[[messages.WorkerConfig], Guest],
+        load: Callable[[messages.WorkerConfig], GuestModel],
         on_end: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(sock, vitals.snapshot, on_end)
         self._vitals = vitals
         self._load = load
-        self._guest: Guest | None = None
+        self._guest: GuestModel | None = None
         self._has_guessed = False  # since the host last asked
 
     def use_threads(self, threads: int) -> None:

@@ -20,7 +20,7 @@ from msgspec import structs
 from meshd import device, system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
-from meshd.inference.worker.guest import Guest, HostLink
+from meshd.inference.worker.guest import GuestModel, HostLink
 from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
@@ -139,13 +139,13 @@ def _loop(
     return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 
-def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vitals) -> Guest:
+def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vitals) -> GuestModel:
     """It never runs ahead: after a window's last guess, that would delay the step that checks the window."""
     stage, loaded = load(config, lambda _part: host.advance())
     loop, _ = _loop(stage, loaded, link, config, Vitals(time.perf_counter), may_run_ahead=lambda: False)
     if not (isinstance(loop, Loop) and isinstance(stage, Closeable)):
         raise EngineFailed("this model cannot be a draft model")
-    return Guest(loop, loaded, stage.use_threads, stage.close)
+    return GuestModel(loop, loaded, stage.use_threads, stage.close)
 
 
 class _Progress:
