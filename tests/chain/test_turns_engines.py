@@ -11,7 +11,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 from meshd.models.manifest import read_manifest
 from meshd.vocabulary import LayerRange
-from tests.chain.worker_room import worker_room
+from tests.chain.worker_room import OPTIONS, worker_room
 
 
 async def chat(room):
@@ -32,15 +32,20 @@ async def chat(room):
 
 
 @pytest.mark.gguf
-def test_warm_equals_cold_on_llama_cpp(tmp_path):
+@pytest.mark.parametrize("kernels", ["library", "auto"])
+def test_warm_equals_cold_on_llama_cpp(tmp_path, kernels):
     pytest.importorskip("llama_cpp")
     from tests.models.tiny_gguf import stored, tiny_gguf
 
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
 
     async def main():
-        async with worker_room(folder, read_manifest(folder).spec, (LayerRange(0, 2), LayerRange(2, 6))) as room:
+        ranges = (LayerRange(0, 2), LayerRange(2, 6))
+        async with worker_room(folder, read_manifest(folder).spec, ranges, replace(OPTIONS, kernels=kernels)) as room:
             by_turns, in_blocks = await chat(room)
+        if kernels == "library":
             assert by_turns != in_blocks, "else this model does not show which kernels were used"
+        else:
+            assert by_turns == in_blocks
 
     trio.run(main)
