@@ -84,11 +84,12 @@ class ListScript(ModelsScript):
         def views() -> set[frozenset[str]]:
             return {frozenset(view(device)) for device in self.room.devices.values() for view in (listed, hosted)}
 
-        def tables() -> set[object]:
-            return {device.daemon and device.daemon.room_list.table.records() for device in self.room.devices.values()}
+        def have_one_table() -> bool:
+            first, *others = (d.daemon and d.daemon.room_list.table.records() for d in self.room.devices.values())
+            return first is not None and all(other == first for other in others)
 
         with trio.move_on_after(AGREE_S):
-            await self.until(lambda: len(views()) == len(tables()) == 1 and None not in tables(), 2 * AGREE_S)
+            await self.until(lambda: len(views()) == 1 and have_one_table(), 2 * AGREE_S)
         if len(views()) != 1:
             self.room.fail(f"no agreement: { ({d.name: (listed(d), hosted(d)) for d in self.room.up}) }")
         names = {row["name"] for row in (await call(self.room.up[0], "/mesh/models"))["models"]}
