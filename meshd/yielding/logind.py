@@ -91,6 +91,9 @@ async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
             yield bus
         except (OSError, trio.BrokenResourceError, trio.EndOfChannel):
             raise LocalError(f"the {whose} D-Bus has ended") from None
+        finally:
+            for descriptor in bus.parser.fds:  # of a reply that was read in part; it may be an inhibitor
+                descriptor.close()
 
 
 async def _call(bus: DBusConnection, call: Message, callee: str = "logind") -> Any:

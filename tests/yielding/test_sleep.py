@@ -1,5 +1,7 @@
 """Sleep and staying awake, against a mock of logind on a private bus."""
 
+import gc
+import itertools
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -84,6 +86,35 @@ async def test_a_device_without_a_session_stays_awake_without_a_warning(nursery,
         node = started(nursery, monkeypatch, [1])
         await until(lambda: AWAKE in mock.held() and "keep the device awake" in node._troubles)
         assert node.warnings == []
+
+
+class CancelAfter(trio.abc.Instrument):
+    def __init__(self, scope, steps):
+        self.scope = scope
+        self.steps = steps
+
+    def after_task_step(self, _task):
+        self.steps -= 1
+        if not self.steps:
+            self.scope.cancel()
+
+
+@quickly
+async def test_a_cancelled_inhibitor_is_released_whenever_the_cancellation_comes(nursery, address):
+    gc.disable()  # it would close what is left behind
+    try:
+        with logind.running(address) as mock:
+            for steps in itertools.count(1):
+                with trio.CancelScope() as scope:
+                    trio.lowlevel.add_instrument(canceller := CancelAfter(scope, steps))
+                    async with Logind().awake():
+                        pass
+                trio.lowlevel.remove_instrument(canceller)
+                await until(lambda: not mock.held())
+                if not scope.cancel_called:
+                    break
+    finally:
+        gc.enable()
 
 
 @quickly
