@@ -11,8 +11,8 @@ enum {
     GROUP = 32,           /* weights of a span that are unpacked together */
     ROWS = REGISTERS / 4, /* of inputs whose sums stay in registers */
     BATCH = 128,          /* of inputs that use one unpacked span */
-    TASK_BYTES = 1 << 17, /* of weights that a thread takes at once */
-    AHEAD_BYTES = 4096,   /* weights are asked for so long before their use */
+    ROUNDS = 4,           /* of tasks in a product; see `first_tile` */
+    AHEAD_BYTES = 8192,   /* weights are asked for so long before their use */
     NIBBLES = 0x0f0f0f0f, /* the low half of each byte */
 };
 
@@ -387,22 +387,28 @@ static void multiply_tile(const Call *call, const uint8_t *tile, int64_t output,
     }
 }
 
+/* Where a task begins. Memory is read fastest in long stretches, but only short tasks let the threads end together. So each round
+ * divides half of what is left among the threads, and the last round all of it (guided scheduling). */
+INLINE int64_t first_tile(int64_t task, int64_t tiles, int64_t threads) {
+    int64_t round = smaller(task / threads, ROUNDS - 1), left = tiles >> round;
+    int64_t divided = round < ROUNDS - 1 ? left - left / 2 : left;
+    return tiles - left + divided * (task - round * threads) / threads;
+}
+
 KERNEL(multiply) {
     if (thread >= call->most_threads) return;
     const Tensor *weights = call->node->src[0];
     const Routing *routing = call->scratch;
     int64_t height = weights->ne[1], row_size = bytes_in(weights->type, weights->ne[0]);
     Workspace *space = (Workspace *)((char *)call->scratch + product_scratch(weights->type, weights->ne[0], rows_of(call->node), thread));
+    int64_t workers = smaller(threads, call->most_threads);
+    int64_t tiles_in_a_run = round_up(height, LANES) / LANES, tiles = routing->run_count * tiles_in_a_run;
 
-    /* A task is some outputs of one run. Threads should have many each, so that none waits long at the end. */
-    int64_t outputs = round_up(larger(1, smaller(TASK_BYTES / row_size, height * routing->run_count / (16 * threads))), LANES);
-    int64_t tasks_in_a_run = round_up(height, outputs) / outputs;
-
-    for (int64_t task; (task = take(call, routing->run_count * tasks_in_a_run, threads)) >= 0;) {
-        int64_t run = task / tasks_in_a_run, first = task % tasks_in_a_run * outputs, end = routing->runs[run].end;
-        const uint8_t *matrix = (const uint8_t *)call->operand + routing->runs[run].expert * round_up(height, PACKED_ROWS) * row_size;
-        for (int64_t place = routing->runs[run].begin; place < end; place += BATCH)
-            for (int64_t output = first; output < smaller(first + outputs, height); output += LANES)
+    for (int64_t task; (task = take(call, ROUNDS * workers, threads)) >= 0;)
+        for (int64_t tile = first_tile(task, tiles, workers), last = first_tile(task + 1, tiles, workers); tile < last; tile++) {
+            int64_t run = tile / tiles_in_a_run, output = tile % tiles_in_a_run * LANES, end = routing->runs[run].end;
+            const uint8_t *matrix = (const uint8_t *)call->operand + routing->runs[run].expert * round_up(height, PACKED_ROWS) * row_size;
+            for (int64_t place = routing->runs[run].begin; place < end; place += BATCH)
                 multiply_tile(call, matrix + output * row_size, output, place, smaller(BATCH, end - place), space);
-    }
+        }
 }
