@@ -33,6 +33,7 @@ _NEWEST: Final = 0.2
 _NEWEST_OVERLAPPED: Final = 0.1  # a few late passes must not end the guessing
 _FORGIVEN: Final = 0.04  # of a slowdown, with every pass that runs alone
 _FORGOTTEN: Final = 0.002  # of a redo's cost, with every other pass: without guesses it is not measured again
+_DOUBTED: Final = 0.007  # of the trust in a row's cost, with every pass of one row
 _DEAREST_REDO: Final = 3.0
 
 
@@ -58,10 +59,14 @@ TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
 @dataclass(slots=True)
 class RowCost:
     """What a further row last cost, as a share of the first; None before it was measured. An entry's sessions start from it, so
-    that only the first pays to find out that rows are dear. ``redo`` is what a redo costs, in the same unit."""
+    that only the first pays to find out that rows are dear. ``redo`` is what a redo costs, in the same unit.
+
+    Rows that seem dear are not sent, and so not measured again. But the pass may have paid for a new graph, or waited for a core.
+    So ``trust`` in the figure fades until rows are tried once more."""
 
     share: float | None = None
     redo: float = 0.0
+    trust: float = 1.0
 
 
 @dataclass(slots=True)
@@ -118,11 +123,17 @@ class PassCosts:
         if rows == 1:
             self._learn_row(times, overlapped=overlapped)
         elif longer is not None:
-            self._row_share = _newer(self._row_share, max(0.0, longer - 1.0) / (rows - 1))
-            self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
+            self._learn_share(max(0.0, longer - 1.0) / (rows - 1))
+
+    def _learn_share(self, share: float) -> None:
+        self._row_share = _newer(self._row_share, share, max(_NEWEST, 1.0 - self._row_cost.trust))
+        self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
+        self._row_cost.trust = 1.0
 
     def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
         self._single_rows += 1
+        if not (overlapped or self._others):
+            self._row_cost.trust *= 1.0 - _DOUBTED
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
             self._alone = times  # an answer's first row also pays for a new graph
         elif not overlapped:
@@ -202,8 +213,10 @@ class PassCosts:
         share = self._row_cost.share if self._row_share is None else self._row_share
         if share is None:
             share = _DEAR_ROW if self._others else _CHEAP_ROW
+        elif not self._others:
+            share *= self._row_cost.trust
         return 1.0 + (rows - 1) * share * (1 + self._others)
 
 
-def _newer(old: float | None, new: float) -> float:
-    return new if old is None else old + _NEWEST * (new - old)
+def _newer(old: float | None, new: float, weight: float = _NEWEST) -> float:
+    return new if old is None else old + weight * (new - old)

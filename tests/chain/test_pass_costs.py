@@ -53,3 +53,23 @@ def test_windows_are_tried_again_long_after_a_dear_redo():
     for _ in range(2000):
         one(50, 1)
     assert costs.best(0.7, 0.0, pipelines=False).window
+
+
+def windows_sent(first_ms, later_ms):
+    """In 500 passes of a node that takes 50 ms for a row, and so much more for each further one."""
+    costs = PassCosts(RowCost())
+    sent = 0
+    for _ in range(500):
+        window = costs.best(0.7, 0.008, pipelines=False).window
+        ms = 50 + window * (later_ms if sent else first_ms)
+        costs.learn([Trace(ms, ms, 0, True)], ms / 1000, 1 + window, overlapped=False)
+        sent += bool(window)
+    return sent
+
+
+def test_one_slow_window_does_not_end_the_guessing():
+    assert windows_sent(first_ms=45, later_ms=5) > 300
+
+
+def test_rows_that_stay_dear_are_seldom_tried():
+    assert 1 < windows_sent(first_ms=35, later_ms=35) <= 8

@@ -151,6 +151,7 @@ class Desk:
 class Bench:
     def __init__(self, folder: str = "", **config: Any) -> None:
         self.now = 0.0
+        self.may_run_ahead = True
         self.stage = CountingStage()
         self.desk = Desk()
         self.vitals = Vitals(lambda: self.now)
@@ -163,6 +164,7 @@ class Bench:
             lambda: self.now,
             codec=ArrayCodec(self.stage),
             sampler=LogitSampler(Path(folder), VOCAB),
+            may_run_ahead=lambda: self.may_run_ahead,
         )
 
     def ask(self, message: Message) -> int:
@@ -508,6 +510,19 @@ def test_a_lone_session_is_computed_one_step_ahead_and_no_step_twice():
     for position in range(5):
         assert decoded(bench, "a", position, [position]) == [position + 1]
         assert len(bench.stage.batches) == min(position + 2, 5)
+
+
+@pytest.mark.parametrize(("goes_on", "charged_ms"), [(True, 30), (False, 20)])
+def test_a_window_pays_for_a_discarded_step_only_if_later_ones_will_too(goes_on, charged_ms):
+    bench = Bench()
+    bench.stage.runs_ahead = True
+    bench.stage.clock = bench
+    bench.stage.ms_per_row = 10.0
+    decoded(bench, "a", 0, [0])
+    bench.may_run_ahead = goes_on
+    window = bench.desk.next_stream
+    assert decoded(bench, "a", 1, [1, 2]) == [2, 3]
+    assert bench.ran(window).compute_ms == pytest.approx(charged_ms)
 
 
 @given(st.lists(st.tuples(st.sampled_from("aaab"), st.integers(0, 3), st.lists(st.integers(0, 3), max_size=2))))

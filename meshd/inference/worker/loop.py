@@ -83,7 +83,7 @@ class Loop:
     """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured.
 
     A chunk of fewer than ``fewest_rows`` would take no less time. One of ``bulk_rows`` is taken while no session decodes.
-    ``may_run_ahead`` is asked after every step that drew one token.
+    ``may_run_ahead`` is asked after every step that drew one token, and when such a step is discarded.
     """
 
     def __init__(
@@ -437,17 +437,20 @@ class Loop:
     def _take_ahead(self, running: _Running) -> Array | None:
         """Return the run's precomputed logits, if any.
 
-        A different run of that session is charged for the discarded step, so the entry learns what its drafts cost.
+        A different run of that session is charged for the discarded step, so the entry learns what its drafts cost. It is not if
+        running ahead has ended, because the runs after it will not pay that.
         """
         ahead, run = self._ahead, running.run
         if ahead is None or ahead.session != run.session:
             return None
-        running.compute_ms = ahead.took_ms
         item, session = ahead.item, self._sessions.get(run.session, run.layers)
         same = (run.start, run.n, run.emit, run.prompt_len) == (item.start, 1, 1, item.prompt_len)
         if same and run.sampling and session and session.state is item.state and running.rows[0] == item.rows[0]:
             self._ahead = None
+            running.compute_ms = ahead.took_ms
             return ahead.logits
+        if self._may_run_ahead():
+            running.compute_ms = ahead.took_ms
         self._void_ahead()
         return None
 
