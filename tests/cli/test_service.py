@@ -16,6 +16,7 @@ from meshd.cli import background, invite, own_node, run, service
 from meshd.fleet.device import service as device
 from meshd.identity.state_folder import StateFolder
 from meshd.install import shell
+from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files
 from meshd.install.services import systemd as systemd_unit
 from meshd.install.services.choice import AUTHOR, choose
@@ -241,6 +242,18 @@ def test_a_system_unit_may_write_to_the_folder_of_its_models(system_unit, tmp_pa
     assert f'ReadWritePaths="-{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
     assert f'RequiresMountsFor="{tmp_path}/disk/my models"' in unit.file.read_text().splitlines()
     assert unit.warning() == ""
+
+
+def test_a_link_cannot_add_lines_to_a_system_unit(system_unit, tmp_path, monkeypatch):
+    monkeypatch.setattr(shell, "privilege", lambda: "root")
+    system_unit.mkdir()
+    (tmp_path / "models").symlink_to(tmp_path / "disk\nUser=root")
+    (system_unit / "meshd.toml").write_text(f'models-dir = "{tmp_path}/models"\n')
+    unit = choose(per_user=False, state=system_unit)
+    before = unit.file.read_text()
+    with pytest.raises(InstallFailed, match="line break"):
+        unit.register()
+    assert unit.file.read_text() == before
 
 
 def test_a_sudo_that_is_late_and_cannot_be_killed_has_timed_out(monkeypatch):

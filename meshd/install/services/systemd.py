@@ -113,7 +113,10 @@ class SystemdUnit(FileService):
         if not text or re.search(r"[\0\r\n]", text):
             return None
         in_home = re.sub(r"^~(?=/|$)", lambda _: f"~{self.owner}", text)  # under sudo, ~ alone would be root's
-        return Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - never raises
+        folder = Path("/", os.path.expanduser(in_home)).resolve()  # noqa: PTH111 - never raises
+        if re.search(r"[\r\n]", str(folder)):  # the node's user could add lines to a unit that root runs
+            raise InstallFailed(f"models_dir leads to {str(folder)!r}, and a unit cannot name a path with a line break")
+        return folder
 
     def _text(self) -> str:
         user = None if self.per_user else self.owner
