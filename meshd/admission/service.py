@@ -195,7 +195,7 @@ def recorded_model(path: Path, spec: ModelSpec) -> RecordedModel:
 
 def _expected(qspec: QspecFile) -> RecordedModel:
     golden = [GoldenPrompt(each.ids, each.argmax, each.margin, qspec.dated) for each in qspec.golden]
-    noise = Noise(*qspec.noise, qspec.dated) if qspec.noise else None
+    noise = Noise(*qspec.noise, qspec.dated, qspec.later_drift) if qspec.noise else None
     spec = qspec.spec
     return RecordedModel(golden, qspec.rows, hidden_size=spec.hidden_size, num_layers=spec.num_layers, noise=noise)
 

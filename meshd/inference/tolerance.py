@@ -6,8 +6,8 @@ Errors are relative, one for each row. `admission/qspec.py` says why medians are
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import combinations
 from statistics import median, median_low
 from typing import Final
@@ -23,6 +23,7 @@ _MEASURED_FACTOR: Final = 2.0  # Gemma 3: honest ranges are within 1.2 times the
 _HEADROOM: Final = 1.5  # over the recorder's own worst probe, for devices that round otherwise
 _LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
 _WIDEST_DATED_GATE: Final = 0.25
+_PARTS: Final = 4  # drift is measured from the start of each; each costs a pass over the layers that follow
 
 ErrorTable = Sequence[Sequence[float]]
 """The errors of the `COMPARED` rows of each prompt."""
@@ -34,25 +35,36 @@ class Noise:
 
     ``own``: the layer runs alone. ``drift``: all layers from 0 run. It is measured on a CPU, which rounds activations to 8 bits.
     GPUs round as much or less. That of a ``dated`` qspec was measured on fewer prompts.
+
+    ``later``: the drift from some other first layers on, if the qspec has it. The early layers of a model may be many times as
+    noisy as the rest, so their drift says little about a range that begins after them.
     """
 
     own: tuple[float, ...]
     drift: tuple[float, ...]
     dated: bool = False
+    later: Mapping[int, tuple[float, ...]] = field(default_factory=dict)
 
     def gate(self, layers: LayerRange) -> float:
         """The error that a probe of ``layers`` may show. Errors of layers are independent, so their squares add up. Some models
-        also amplify them; a range gets its share of that. Others dilute them, and a range is not noisier than all layers up to
-        its end."""
-        own = [max(noise, _LEAST_NOISE) for noise in self.own[: layers.end]]
-        drift = self.drift[layers.end - 1]
-        growth = max(0.0, drift / math.hypot(*own) - 1.0) * len(layers) / layers.end
-        estimated = _NOISE_FACTOR * math.hypot(*own[layers.start :]) * (1.0 + growth)
+        also amplify them; a range gets its share of that. Others dilute them, and a range is not noisier than the shortest
+        measured one that contains it and has the same end."""
+        first = max((start for start in self.later if start <= layers.start), default=0)
+        own = [max(noise, _LEAST_NOISE) for noise in self.own[first : layers.end]]
+        drift = self.later.get(first, self.drift)[len(own) - 1]
+        growth = max(0.0, drift / math.hypot(*own) - 1.0) * len(layers) / len(own)
+        estimated = _NOISE_FACTOR * math.hypot(*own[-len(layers) :]) * (1.0 + growth)
         if self.dated:
             return min(estimated, _WIDEST_DATED_GATE)
         alone = own[-1] if len(layers) == 1 else 0.0
         measured = _MEASURED_FACTOR * max(drift, alone)
         return min(estimated, max(measured, _NOISE_FACTOR * _LEAST_NOISE * math.sqrt(len(layers))))
+
+
+def later_starts(boundaries: Sequence[int]) -> list[int]:
+    """The first layers for `Noise.later`, among the ``boundaries`` at which a model can be cut (with both its ends)."""
+    pieces = len(boundaries) - 1
+    return sorted({boundaries[pieces * part // _PARTS] for part in range(_PARTS)} - {0})
 
 
 def probe_errors(table: ErrorTable) -> tuple[float, float]:

@@ -7,7 +7,8 @@ Owns the layout of ``qspec.safetensors``. Per prompt ``K`` of n tokens::
     prompt.K.margin    F32 [n]        distance of the two best logits there
     prompt.K.residual  F32 [L+1, n, hidden]   before layer 0, after it, ..., after the last layer
 
-A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `inference.tolerance.Noise`.
+A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `inference.tolerance.Noise`. It may have ``drift.S``, F32 [L-S], for
+some first layers S: `Noise.later`. Versions that do not know these ignore them.
 
 metadata: format, digest (of the model in its file's dtype), tool, revision. A file without a revision is *dated*: its prompts
 lack the begin token, and its recorder was not tried against it. All versions read both kinds.
@@ -108,6 +109,11 @@ class QspecFile:
                     prompts.append(_prompt(ids, argmax, margin, n, spec))
                     self._places.append(residual)
                 self.noise = _noise(file, tensors["noise"], spec.num_layers) if "noise" in tensors else None
+                self.later_drift = {
+                    start: _distances(file, tensors[f"drift.{start}"], (spec.num_layers - start,))
+                    for start in range(1, spec.num_layers)
+                    if f"drift.{start}" in tensors
+                }
         except (KeyError, OSError) as error:
             raise ModelRefused(f"{path} is damaged: {error!r}") from error
         if not 0 < len(prompts) <= PROMPTS_CAP:
@@ -136,10 +142,13 @@ class QspecFile:
 
 class QspecWriter:
     """Writes a qspec boundary by boundary, in any order. The output depends only on the data. Resumes an unfinished file of the
-    same model."""
+    same model. ``starts``: the first layers for `later_drift`."""
 
-    def __init__(self, path: Path, spec: ModelSpec, prompts: Sequence[tuple[int, ...]]) -> None:
+    def __init__(
+        self, path: Path, spec: ModelSpec, prompts: Sequence[tuple[int, ...]], starts: Sequence[int] = ()
+    ) -> None:
         self.path = path
+        self.starts = starts
         self._row_bytes = spec.hidden_size * _VALUE_BYTES
         entries: list[tuple[str, str, tuple[int, ...], int]] = []
         for number, ids in enumerate(prompts):
@@ -150,6 +159,9 @@ class QspecWriter:
             entries.append((f"prompt.{number}.residual", "F32", shape, shape[0] * n * self._row_bytes))
         if spec.dtype in GGUF:
             entries.append(("noise", "F32", (2, spec.num_layers), 2 * spec.num_layers * _VALUE_BYTES))
+        for start in starts:
+            count = spec.num_layers - start
+            entries.append((f"drift.{start}", "F32", (count,), count * _VALUE_BYTES))
         metadata = {"format": FORMAT, "digest": spec.digest, "tool": f"meshd {__version__}", "revision": _REVISION}
         header = encode_header(entries, metadata)
         size = len(header) + sum(entry[3] for entry in entries)
@@ -183,6 +195,10 @@ class QspecWriter:
     def noise(self, own: Sequence[float], drift: Sequence[float]) -> None:
         """Two numbers for each layer of a GGUF."""
         self._put("noise", struct.pack(f"<{len(own) + len(drift)}f", *own, *drift))
+
+    def later_drift(self, start: int, drift: Sequence[float]) -> None:
+        """A number for each layer from ``start`` on."""
+        self._put(f"drift.{start}", struct.pack(f"<{len(drift)}f", *drift))
 
     def _put(self, name: str, data: bytes, offset: int = 0) -> None:
         with self.path.open("r+b") as file:
@@ -234,12 +250,17 @@ def _check_shapes(residual: TensorInfo, parts: Sequence[TensorInfo], shape: tupl
 
 
 def _noise(file: BinaryIO, place: TensorInfo, layers: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    if (place.dtype, place.shape) != ("F32", (2, layers)):
-        raise ModelRefused(f"{place.file}: 'noise' does not fit the model")
-    values = struct.unpack(f"<{2 * layers}f", _read(file, place.start, place.size_bytes))
-    if not all(0.0 <= value < float("inf") for value in values):
-        raise ModelRefused(f"{place.file}: 'noise' has a value that is not a distance")
+    values = _distances(file, place, (2, layers))
     return values[:layers], values[layers:]
+
+
+def _distances(file: BinaryIO, place: TensorInfo, shape: tuple[int, ...]) -> tuple[float, ...]:
+    if (place.dtype, place.shape) != ("F32", shape):
+        raise ModelRefused(f"{place.file}: {place.name!r} does not fit the model")
+    values = struct.unpack(f"<{place.size_bytes // _VALUE_BYTES}f", _read(file, place.start, place.size_bytes))
+    if not all(0.0 <= value < float("inf") for value in values):
+        raise ModelRefused(f"{place.file}: {place.name!r} has a value that is not a distance")
+    return values
 
 
 def _prompt(ids: bytes, argmax: bytes, margin: bytes, n: int, spec: ModelSpec) -> RecordedPrompt:

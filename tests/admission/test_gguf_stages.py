@@ -13,6 +13,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.admission.qspec import RecordedModel  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.tolerance import Noise
+from meshd.models.qspec import QspecFile
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 from tests.admission.smollm2_probe import every_choice, expectation, probe
 from tests.admission.stage_engine import StageEngine
@@ -59,8 +61,21 @@ def test_a_model_that_multiplies_every_rounding_passes_its_own_probes(tmp_path):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", calm=3.0), tmp_path / "m")
     noisy, spec = expectation(folder, folder)
     stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=32 * MB)
-    assert {each.reason for each in every_choice(StageEngine(stage, spec, spec.whole), noisy)} == {""}
+    for layers in (spec.whole, LayerRange(3, spec.num_layers)):
+        assert {each.reason for each in every_choice(StageEngine(stage, spec, layers), noisy)} == {""}
     stage.close()
+
+
+def test_the_gate_of_a_later_range_follows_from_its_own_drift(model, expected):
+    recorded, spec = expected
+    qspec = QspecFile(model / "qspec.safetensors", spec)
+    assert {start: len(drift) for start, drift in qspec.later_drift.items()} == {1: 5, 3: 3, 4: 2}
+    stage = LlamaStage(model, spec.whole, threads=1, kv_bytes=32 * MB)
+    layers = LayerRange(3, 6)
+    worst = max(each.error for each in every_choice(StageEngine(stage, spec, layers), recorded))
+    stage.close()
+    assert 1.5 * worst <= recorded.gate(layers) <= 2 * qspec.later_drift[3][-1] < 2 * qspec.noise[1][-1]
+    assert recorded.gate(layers) < Noise(*qspec.noise).gate(layers)
 
 
 @pytest.mark.parametrize(("fault", "layers", "at"), BROKEN)

@@ -5,7 +5,7 @@ from itertools import combinations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.inference.tolerance import COMPARED, PROMPTS, WORST, Noise, least_noise, probe_errors
+from meshd.inference.tolerance import COMPARED, PROMPTS, WORST, Noise, later_starts, least_noise, probe_errors
 from meshd.vocabulary import LayerRange
 
 TABLES = st.lists(st.lists(st.floats(0.0, 2.0), min_size=COMPARED, max_size=COMPARED), min_size=6, max_size=6)
@@ -20,6 +20,22 @@ def test_a_recorder_passes_with_every_choice_of_prompts(layers):
             gate = noise.gate(LayerRange(start, layer + 1))
             for middle, worst in map(probe_errors, combinations(table, PROMPTS)):
                 assert max(middle, worst / WORST) <= gate
+
+
+@settings(max_examples=30)
+@given(st.lists(st.floats(0.0, 2.0), min_size=3, max_size=3), st.lists(st.floats(0.0, 2.0), min_size=3, max_size=3))
+def test_a_range_from_a_later_start_has_the_gate_of_a_model_that_begins_there(own, drift):
+    noise = Noise((0.3, 0.3, *own), (0.3,) * 5, later={2: tuple(drift)})
+    for start, end in combinations(range(4), 2):
+        assert noise.gate(LayerRange(start + 2, end + 2)) == Noise(own, drift).gate(LayerRange(start, end))
+    assert noise.gate(LayerRange(1, 5)) == Noise(noise.own, noise.drift).gate(LayerRange(1, 5))
+
+
+def test_later_starts_are_the_quarters_at_which_a_model_can_be_cut():
+    assert later_starts(range(25)) == [6, 12, 18]
+    assert later_starts(range(0, 37, 4)) == [8, 16, 24]
+    assert later_starts([0, 1, 2]) == [1]
+    assert later_starts([0, 30]) == []
 
 
 def test_the_measured_drift_bounds_the_gate_unless_the_qspec_is_dated():

@@ -7,7 +7,7 @@ when it is whole. On one device two recordings are equal byte for byte; other de
 resumes from its last whole layer.
 
 A quantised model then answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
-prompts, for each layer alone and for the layers up to it.
+prompts, for each layer alone and for the layers up to it, from the start of each quarter of the model.
 
 stdout: a line ``DONE TOTAL`` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
 """
@@ -31,14 +31,15 @@ from meshd import system
 from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.engines import engine_of
-from meshd.inference.tolerance import COMPARED, STEPS, least_noise
+from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.files import FileLock, disk_errors
+from meshd.models.gguf.architectures import stride_of
 from meshd.models.gguf.embedder import embedder_in
-from meshd.models.manifest import read_manifest
+from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.qspec import QspecWriter, golden_prompts
 from meshd.vocabulary import LayerRange, ModelSpec
 
@@ -66,10 +67,14 @@ def record(
     embedder = embedder_in(folder)
     begin = spec.bos_id if embedder is None else next(iter(embedder.before), None)
     prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec), begin)
+    quantised = spec.dtype in GGUF
+    starts = []
+    if quantised and embedder is None:
+        starts = later_starts(spec.boundaries(stride_of(read_facts(folder).values)))
     whole = False
     try:
         with disk_errors(out.parent), FileLock(notes).held(_LOCK_WAIT_S):
-            recording, quantised = Recording(QspecWriter(path, spec, prompts), notes, len(prompts)), spec.dtype in GGUF
+            recording = Recording(QspecWriter(path, spec, prompts, starts), notes, len(prompts))
             total = spec.num_layers * (2 if quantised else 1)
             if embedder is not None:
                 from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # of an extra
@@ -222,20 +227,26 @@ def _measure_noise(
 ) -> None:
     """Measure how far correct rows deviate from the recorded ones (`tolerance.Noise`)."""
     own: list[float] = []
-    drift: list[float] = []
-    drifting = recorded = recording.rows(0, spec.hidden_size)
+    drift: dict[int, list[float]] = {start: [] for start in (0, *recording.writer.starts)}
+    drifting: dict[int, list[Array]] = {}  # by the layer at which the rows were last the recorded ones
+    recorded = recording.rows(0, spec.hidden_size)
     for stage in _quantised_stages(folder, spec):
         for layer in range(stage.layers.start, stage.layers.end):
             here = LayerRange(layer, layer + 1)
             fresh = [_as_probed(stage, here, rows) for rows in recorded]
-            drifting = [_as_probed(stage, here, rows) for rows in drifting] if layer else fresh
+            drifting = {start: [_as_probed(stage, here, rows) for rows in each] for start, each in drifting.items()}
+            if layer in drift:
+                drifting[layer] = fresh
             recorded = recording.rows(here.end, spec.hidden_size)
             own.append(_own_noise(_errors(fresh, recorded)))
-            drift.append(_drift(_errors(drifting, recorded)))
+            for start, each in drifting.items():
+                drift[start].append(_drift(_errors(each, recorded)))
             progress(here.end)
         if stage.layers.end == spec.num_layers:
-            _drop_doubtful_ids(recording.writer, rankings, stage, drifting)
-    recording.writer.noise(own, drift)
+            _drop_doubtful_ids(recording.writer, rankings, stage, drifting[0])
+    recording.writer.noise(own, drift[0])
+    for start in recording.writer.starts:
+        recording.writer.later_drift(start, drift[start])
 
 
 def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:

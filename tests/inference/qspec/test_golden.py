@@ -82,6 +82,16 @@ def test_what_was_put_is_read_back_by_seeking(tmp_path: Path) -> None:
             qspec.rows(0, *wrong)
 
 
+@pytest.mark.parametrize("wrong", [-0.1, float("nan"), float("inf")])
+def test_a_later_drift_that_is_no_distance_is_refused(tmp_path, wrong):
+    writer = QspecWriter(tmp_path / "q.safetensors", SPEC, golden_prompts(SPEC.vocab_size, ()), starts=[1])
+    writer.later_drift(1, [0.25])
+    assert QspecFile(writer.path, SPEC).later_drift == {1: (0.25,)}
+    writer.later_drift(1, [wrong])
+    with pytest.raises(ModelRefused, match="not a distance"):
+        QspecFile(writer.path, SPEC)
+
+
 def test_the_official_reader_reads_it_too(tmp_path: Path) -> None:
     safetensors = pytest.importorskip("safetensors")
     prompts = written(tmp_path / "q.safetensors")
