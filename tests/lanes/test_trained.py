@@ -56,8 +56,10 @@ def pulled(tmp_path_factory):
     shutil.rmtree(state)
 
 
-def halves(spec):
-    return LayerRange(0, spec.num_layers // 2), LayerRange(spec.num_layers // 2, spec.num_layers)
+def halves(model):
+    edges = model.spec.boundaries(model.stride)
+    middle = edges[(len(edges) - 1) // 2]
+    return LayerRange(0, middle), LayerRange(middle, edges[-1])
 
 
 def room_of(model):
@@ -66,18 +68,19 @@ def room_of(model):
 
 @pytest.mark.parametrize("name", FILES)
 def test_every_choice_of_probes_passes_and_broken_shards_fail(pulled, name):
-    folder = pulled(name).path
+    model = pulled(name)
+    folder = model.path
     expected, spec = expectation(folder, folder)
     stage = LlamaStage(
         folder, spec.whole, threads=1, kv_bytes=512 * MB, kernels=choose_kernels(folder, "auto", "").kernels
     )
-    for layers in (spec.whole, *halves(spec)):
+    for layers in (spec.whole, *halves(model)):
         judgements = every_choice(StageEngine(stage, spec, layers), expected)
         print(f"{name} {layers}: at most {max(each.error for each in judgements):.1%} of {expected.gate(layers):.1%}")
         assert Counter(each.reason for each in judgements) == {"": 495}
     passed = []
     for number, fault in enumerate(("skip", "double", "swap", "repeat", "stale")):
-        layers = halves(spec)[number % 2]
+        layers = halves(model)[number % 2]
         engine = StageEngine(stage, spec, layers, fault=fault, at=layers.start + len(layers) // 2)
         judgement = probe(engine, expected, number)
         print(f"{name} {layers}, {fault}: {judgement.error:.1%}")
@@ -91,7 +94,7 @@ def test_two_stages_and_a_kill_change_no_token_and_the_library_agrees(pulled, na
     model = pulled(name)
     ids = Encoder(model.path).encode(COUNTING)
     with room_of(model) as room:
-        for node, layers in zip(("n1", "n2", "n3"), (*halves(model.spec), model.spec.whole), strict=True):
+        for node, layers in zip(("n1", "n2", "n3"), (*halves(model), model.spec.whole), strict=True):
             room.add(node, "--layers", str(layers), "--capacity-mb", "4500")
         room.wait(nodes=3, replicas=2, timeout_s=PATIENCE_S, at=["n1"])
         with room.client("n1", timeout_s=PATIENCE_S) as client:
