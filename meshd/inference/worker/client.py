@@ -62,6 +62,7 @@ _PIECE_BYTES: Final = 16 * MB  # of a boundary log in one message
 _WIDEST_BYTES: Final = 4  # of a value in such a row
 _ADAPTING_SPINS: Final = 10  # threads may spin so much longer where they give way to other programs (`threads.py`)
 _EMBEDDER_SPINS: Final = 30  # and so much longer in an embedder, whose operators each take hundreds of rows
+_WHOLE_MODEL_SPINS: Final = 10  # and with all layers: no other stage needs the core, and a thread that slept wakes late
 _DYING_S: Final = 1.0
 _SILENT_MS: Final = 1000.0
 
@@ -290,7 +291,11 @@ class WorkerEngine(WorkerClient):
         config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
         if not kind.installed:
             raise ModelRefused(kind.missing(spec.dtype))
-        spins = kind.spins * (_EMBEDDER_SPINS if options.embeds else 1)
+        spins = kind.spins
+        if options.embeds:
+            spins *= _EMBEDDER_SPINS
+        elif layers == spec.whole and config.adapts and not options.background:
+            spins *= _WHOLE_MODEL_SPINS
         try:
             child = await Child.start(nursery, kind.worker, environment=_environment(config, spins), log=log)
         except OSError as error:
